@@ -25,12 +25,13 @@ use annulus_proto::v1;
 use ruzstd::decoding::StreamingDecoder;
 use serde_json::{Value, json};
 
-use crate::{library, library_0_1_4, library_0_1_5, output};
+use crate::{library, library_0_1_4, library_0_1_5, library_0_1_6, output};
 
 const LONG: Duration = Duration::from_secs(30);
 const NODES: u16 = 4;
 const WANT: &str = "want.json";
 const BACKUP_0_1_5: &[u8] = include_bytes!("../../testdata/released/72f274e-backup.tar.zst");
+const BACKUP_0_1_6: &[u8] = include_bytes!("../../testdata/released/6659041-backup.tar.zst");
 /// What `fix:count` holds after one more.
 const COUNT: u64 = 436;
 /// Longest run of zeros that is written.
@@ -254,6 +255,25 @@ async fn check_balancing_needs_version_6(cluster: &Cluster) {
     result(cluster, "verify");
 }
 
+#[tokio::test]
+async fn packed_history_and_balance_of_0_1_6_survive_and_its_program_works() {
+    /// A watch of `fix:leased` at revision 3, just before the key was written.
+    const POSITION: &str = "w1ChCwaBzSrFbRE7PHyQ8jhrrLFc3JhJ0aAggDL8Nt7g";
+
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = open(include_bytes!("../../testdata/released/6659041-killed.tar.zst")).await;
+    assert_eq!(result(&cluster, "upgrade status")["version"], 6);
+    assert_eq!(result(&cluster, "settings get")["balance"], "load");
+    let event = result(&cluster, &format!("watch fix:leased --from {POSITION} --limit 1"));
+    assert_eq!(event, json!({"type": "put", "key": "fix:leased", "value": "held", "version": 4}));
+    check_quota_of_0_1_5(&cluster);
+    check_data_of_0_1_4(&cluster).await;
+    assert_eq!(result(&cluster, "append fix:{q}/ next")["number"], 4);
+    let lease = result(&cluster, "lease inspect b0681cd2-979fdae9-3 --keys");
+    assert_eq!(lease["keys"], json!([{"key": "fix:leased"}]));
+    Box::pin(library_0_1_6::program(cluster.endpoints())).await.unwrap();
+}
+
 /// Restores an archive with a full backup and an incremental one, and compares the result with the file `want`.
 async fn restore(archive: &[u8], flags: &[&str], want: &str) -> Cluster {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
@@ -283,18 +303,22 @@ async fn compressed_backup_of_0_1_4_restores() {
 }
 
 #[tokio::test]
-async fn backup_of_0_1_5_restores_with_its_quota() {
+async fn backups_since_0_1_5_restore_with_their_quota() {
     let _turn = ONE_CLUSTER.lock().await;
-    let cluster = restore(BACKUP_0_1_5, &["--settings", "--yes"], WANT).await;
-    check_quota_of_0_1_5(&cluster);
-    check_data_of_0_1_4(&cluster).await;
+    for archive in [BACKUP_0_1_5, BACKUP_0_1_6] {
+        let cluster = restore(archive, &["--settings", "--yes"], WANT).await;
+        check_quota_of_0_1_5(&cluster);
+        check_data_of_0_1_4(&cluster).await;
+    }
 }
 
 #[tokio::test]
-async fn backup_log_of_0_1_5_restores_to_its_latest_moment() {
+async fn backup_logs_restore_to_their_latest_moment() {
     let _turn = ONE_CLUSTER.lock().await;
-    let cluster = restore(BACKUP_0_1_5, &["--at", "latest", "--yes"], "want-log.json").await;
-    check_data_of_0_1_4(&cluster).await;
+    for archive in [BACKUP_0_1_5, BACKUP_0_1_6] {
+        let cluster = restore(archive, &["--at", "latest", "--yes"], "want-log.json").await;
+        check_data_of_0_1_4(&cluster).await;
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 //! `surface` compares those that the binary knows of itself: command lines, settings, the protocol. `data`
 //! opens copies of data folders that released binaries left behind, in real processes. On one of these
 //! clusters `output` compares the fields of the JSON that commands print and the names of the metrics, and
-//! `library` is a program written for release 0.1.1. `library_0_1_4` and `library_0_1_5` use what those
+//! `library` is a program written for release 0.1.1. `library_0_1_4` and its successors use what later
 //! releases added. `version` checks how a build names itself.
 //!
 //! A release adds what is new to the lists, with `UPDATE=1 cargo test -p annulus --test released`, and a data
@@ -17,6 +17,7 @@ mod data;
 mod library;
 mod library_0_1_4;
 mod library_0_1_5;
+mod library_0_1_6;
 mod offers;
 mod output;
 mod surface;

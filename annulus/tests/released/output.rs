@@ -4,6 +4,7 @@
 //! none, so the cluster is first brought to where every field says something.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -62,6 +63,18 @@ fn ask(cluster: &Cluster, lines: &mut BTreeSet<String>, name: &str, words: &str)
     let documents = serde_json::Deserializer::from_slice(printed).into_iter();
     let documents = documents.map(|it| it.unwrap_or_else(|error| panic!("{error}: {output:?}")));
     documents.inspect(|value| fields(&path, value, lines)).last().unwrap()
+}
+
+/// Repeats a command until it has a number at `pointer`. Some figures are null until the nodes have reported them.
+async fn ask_until(
+    cluster: &Cluster,
+    lines: &mut BTreeSet<String>,
+    (name, words): (&str, &str),
+    pointer: &str,
+) {
+    let has_figure =
+        || ready(ask(cluster, lines, name, words).pointer(pointer).is_some_and(Value::is_number));
+    wait_until(&format!("kvctl {name} prints {pointer}"), LONG, has_figure).await.unwrap();
 }
 
 /// An addition that was applied, by its id, which the client library tells only when it is in doubt.
@@ -256,11 +269,34 @@ async fn commands_of_0_1_5(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     metrics(cluster, lines);
 
     let log = format!("{dir}/logged");
-    follow(&spawn(cluster, "backup", &format!("{log} --follow")), "restorable_to", lines).await;
+    let logger = spawn(cluster, "backup", &format!("{log} --follow"));
+    follow(&logger, "restorable_to", lines).await;
+    for name in ["status", "doctor"] {
+        ask_until(cluster, lines, (name, ""), "/backup_log/age_ms").await;
+    }
+    drop(logger);
     let standby = single_node("released-standby").await;
     ask(&standby, lines, "restore", &format!("{log} --at latest --dry-run"));
     follow(&spawn(&standby, "restore", &format!("{log} --follow")), "as_of", lines).await;
     ask(&standby, lines, "restore", &format!("{log} --promote --yes"));
+}
+
+/// Runs the commands and flags that 0.1.6 added. They use the backup log of [`commands_of_0_1_5`].
+async fn commands_of_0_1_6(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    let log = format!("{}/logged", cluster.path().display());
+    ask(cluster, lines, "settings set", "balance load --dry-run");
+    ask(cluster, lines, "backup list", &format!("{log} --log"));
+    ask(cluster, lines, "restore", &format!("{log} --at latest --missing --dry-run"));
+    let group = ask(cluster, lines, "groups", "")[0]["id"].to_string();
+    for (name, words, pointer) in [
+        ("explain group", group.as_str(), "/measured/bytes"),
+        ("explain node", "4", "/measured/bytes"),
+        ("rebalance plan", "", "/before/1/bytes"),
+        ("what-if", "--add-nodes 1", "/before/load"),
+        ("settings set", "replication 2 --dry-run", "/plan/nodes/0/requests_per_second_before"),
+    ] {
+        ask_until(cluster, lines, (name, words), pointer).await;
+    }
 }
 
 /// Runs the commands that have more to report while nodes 1 and 4 are down.
@@ -369,6 +405,7 @@ pub async fn check(cluster: &mut Cluster) {
     commands_of_0_1_4(cluster, &mut lines);
     Box::pin(lasting_commands_of_0_1_4(cluster, &mut lines)).await;
     Box::pin(commands_of_0_1_5(cluster, &mut lines)).await;
+    Box::pin(commands_of_0_1_6(cluster, &mut lines)).await;
 
     wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
     for path in ["healthz", "readyz"] {

@@ -119,7 +119,8 @@ fn kind(field: &FieldDescriptorProto) -> String {
 #[test]
 fn command_lines_work_as_released() {
     let mut lines = Lines::default();
-    for mut command in [annulus::cli::command(), annulus_kvctl::command()] {
+    let harness = annulus_harness::command::definition();
+    for mut command in [annulus::cli::command(), annulus_kvctl::command(), harness] {
         command.build();
         let name = command.get_name().to_owned();
         lines.command(&name, &command, None);
