@@ -119,8 +119,7 @@ async fn entry_that_always_panics_stops_the_node_only_once() {
     }
 
     assert_eq!(start(&mut cluster).await, None);
-    let serves =
-        || async { log(&cluster).contains("replica stays") && cluster.is_serving(1).await };
+    let serves = || async { log(&cluster).contains("stays halted") && cluster.is_serving(1).await };
     Box::pin(wait_until("the other group serves", READY, serves)).await.unwrap();
 
     fs::remove_file(dir.path().join("poison")).unwrap();

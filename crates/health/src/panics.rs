@@ -1,4 +1,4 @@
-//! The advice for groups that cannot repair themselves because their replicas have panicked.
+//! Replicas that have panicked: the order in which their nodes exit, and the advice if a group cannot repair itself.
 //!
 //! A restart reopens such a replica with all its data, so it comes before any repair that erases copies. If the replica
 //! panics again while it opens, it reports another reason, and the advice for corrupt replicas applies.
@@ -6,34 +6,54 @@
 use std::collections::BTreeSet;
 
 use annulus_types::GroupId;
-use annulus_types::halt::PANICKED;
+use annulus_types::halt::{PANICKED, is_panic};
 
 use crate::cluster::{Cluster, Repair};
 use crate::finding::Finding;
 use crate::text::name_nodes;
 
-/// Returns the number of nodes that exit after a panic before `node` does, or `None` while its exit would cost a group
-/// its majority. A group with fewer than three voters can never spare one, so it does not count.
+/// The facts that decide when a node exits after a panic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExitTurn {
+    /// The number of other nodes with a panic that come first.
+    pub earlier_nodes: usize,
+    /// Whether the exit would stall a working group. One with fewer than three voters can never spare any, so it does
+    /// not count.
+    pub is_needed: bool,
+    /// Whether a group lacks its majority while its replica on this node is halted by a panic.
+    pub is_urgent: bool,
+}
+
 #[must_use]
-pub fn turn_after_panic(cluster: &Cluster<'_>, node: u32) -> Option<usize> {
-    let mut earlier = BTreeSet::new();
+pub fn turn_after_panic(cluster: &Cluster<'_>, node: u32) -> ExitTurn {
+    let mut turn = ExitTurn::default();
+    let mut panicked = BTreeSet::new();
     for (group, members) in cluster.memberships() {
         let voters = Vec::from_iter(members.iter().filter(|member| !member.learner));
+        let majority = voters.len() / 2 + 1;
         let mut voting = Vec::new();
+        let mut current_others = 0;
+        let mut has_own_panic = false;
         for voter in &voters {
             let Some(replica) = cluster.reported(group, voter) else { continue };
-            if replica.halted.is_empty() || replica.is_distrusted {
+            if is_panic(&replica.halted) {
+                panicked.insert(voter.node);
+                has_own_panic |= voter.node == node;
+            } else if replica.halted.is_empty() || replica.is_distrusted {
                 voting.push(voter.node);
-            } else if replica.halted == PANICKED && voter.node < node {
-                earlier.insert(voter.node);
+                if voter.node != node && !cluster.is_catching_up(group, voter) {
+                    current_others += 1;
+                }
             }
         }
-        let has_bare_majority = voting.len() == voters.len() / 2 + 1;
-        if voters.len() >= 3 && has_bare_majority && voting.contains(&node) {
-            return None;
+        if voting.len() < majority {
+            turn.is_urgent |= has_own_panic;
+        } else if voters.len() >= 3 && voting.contains(&node) && current_others < majority {
+            turn.is_needed = true;
         }
     }
-    Some(earlier.len())
+    turn.earlier_nodes = panicked.range(..node).count();
+    turn
 }
 
 /// Replaces the action of each finding that a restart may resolve.
@@ -87,9 +107,23 @@ mod tests {
             });
             turn_after_panic(&evidence.cluster().unwrap(), id)
         };
-        assert_eq!([turn(0, 1), turn(0, 2), turn(0, 3)], [Some(0), Some(1), Some(2)]);
-        assert_eq!(turn(1, 2), None, "the other groups need both remaining nodes");
-        assert_eq!(turn(2, 3), Some(0), "no group has a majority to lose");
+        for (id, earlier_nodes) in [(1, 0), (2, 1), (3, 2)] {
+            assert_eq!(turn(0, id), ExitTurn { earlier_nodes, is_needed: false, is_urgent: true });
+        }
+        assert!(turn(1, 2).is_needed, "the other groups need both remaining nodes");
+        assert!(!turn(2, 3).is_needed, "no group has a majority to lose");
+    }
+
+    #[test]
+    fn lone_panic_waits_for_a_node_that_is_catching_up() {
+        let evidence = evidence(3, |sample| {
+            for node in &mut sample.status.nodes[1..] {
+                node.replicas[1].applied_index += 1;
+            }
+            sample.status.nodes[1].replicas[0].halted = PANICKED.to_owned();
+        });
+        let turn = turn_after_panic(&evidence.cluster().unwrap(), 2);
+        assert_eq!(turn, ExitTurn { earlier_nodes: 0, is_needed: true, is_urgent: false });
     }
 
     #[test]

@@ -15,11 +15,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_health::{Cluster, turn_after_panic};
+use annulus_health::ExitTurn;
 use annulus_runtime::Disk;
-use annulus_types::halt::PANICKED;
 use annulus_wal::StreamId;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{CHECK_INTERVAL, Containment, QUERY_INTERVAL};
 use crate::data_dir::records;
@@ -27,7 +26,7 @@ use crate::data_dir::records;
 /// Holds the Unix time of the last panic in milliseconds, as a `google.protobuf.UInt64Value`.
 const FILE: &str = "last-panic";
 const QUIET_PERIOD_MS: u64 = 60 * 60 * 1_000;
-/// A node that is down may never return, and the halted group must not wait for it.
+/// A node that is down may never return, so a group without a majority waits only this long for each turn.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(60);
 /// The number of queries within which the node with the previous turn exits, unless it stays up for good.
 const QUERIES_PER_TURN: usize = 5;
@@ -44,7 +43,7 @@ impl Containment {
                 continue;
             };
             let group = stream.group;
-            let _ = timeout(MAX_TURN_WAIT, Box::pin(self.wait_for_turn())).await;
+            Box::pin(self.wait_for_turn()).await;
             if self.panicked().is_empty() {
                 continue;
             }
@@ -68,35 +67,40 @@ impl Containment {
         }
     }
 
-    /// The replicas that a restart would reopen. It would not help one that panicked while it opened.
     fn panicked(&self) -> Vec<StreamId> {
-        let Some(host) = self.view.host() else { return Vec::new() };
-        let mut streams = host.panicked();
-        streams.retain(|stream| {
-            let halted = host.group(stream.group).and_then(|group| group.status().halted);
-            halted.as_deref() == Some(PANICKED)
-        });
-        streams
+        self.view.host().map(|host| host.panicked()).unwrap_or_default()
     }
 
     async fn wait_for_turn(&self) {
-        let mut allowed_queries = 0;
-        loop {
+        let clock = &self.local.env.clock;
+        let started = clock.boot();
+        let mut wait = Wait::default();
+        while !self.panicked().is_empty() {
             sleep(QUERY_INTERVAL).await;
-            let Some(turn) = self.turn().await else {
-                allowed_queries = 0;
-                continue;
-            };
-            allowed_queries += 1;
-            if allowed_queries > 1 + turn * QUERIES_PER_TURN {
+            if let Some(assessment) = Box::pin(self.monitor.assess()).await
+                && wait.is_over(assessment.exit_turn, clock.boot().since(started))
+            {
                 return;
             }
         }
     }
+}
 
-    async fn turn(&self) -> Option<usize> {
-        let assessment = Box::pin(self.monitor.assess()).await?;
-        turn_after_panic(&Cluster::new(&assessment.sample.status).ok()?, self.local.info.id.0)
+#[derive(Default)]
+struct Wait {
+    /// The highest count so far, because a node that is restarting reports no panic.
+    earlier_nodes: usize,
+    /// The queries in a row in which no group needed the node.
+    spared_queries: usize,
+}
+
+impl Wait {
+    fn is_over(&mut self, turn: ExitTurn, waited: Duration) -> bool {
+        self.earlier_nodes = self.earlier_nodes.max(turn.earlier_nodes);
+        self.spared_queries = if turn.is_needed { 0 } else { self.spared_queries + 1 };
+        let turns = u32::try_from(self.earlier_nodes + 1).unwrap_or(u32::MAX);
+        let is_overdue = turn.is_urgent && waited >= MAX_TURN_WAIT * turns;
+        is_overdue || self.spared_queries > 1 + turn.earlier_nodes * QUERIES_PER_TURN
     }
 }
 
@@ -112,6 +116,20 @@ mod tests {
     use annulus_runtime::RealDisk;
 
     use super::*;
+
+    #[test]
+    fn needed_node_exits_only_for_a_group_without_a_majority_and_after_the_earlier_nodes() {
+        let exit_s = |earlier_nodes, is_needed, is_urgent| {
+            let turn = ExitTurn { earlier_nodes, is_needed, is_urgent };
+            let mut wait = Wait::default();
+            (1..1_000).find(|seconds| wait.is_over(turn, Duration::from_secs(*seconds)))
+        };
+        assert_eq!(exit_s(0, false, false), Some(2));
+        assert_eq!(exit_s(1, false, true), Some(7));
+        assert_eq!(exit_s(0, true, true), Some(60));
+        assert_eq!(exit_s(2, true, true), Some(180));
+        assert_eq!(exit_s(0, true, false), None);
+    }
 
     #[test]
     fn only_a_panic_after_a_quiet_hour_stops_the_node() {

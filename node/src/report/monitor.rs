@@ -44,6 +44,8 @@ pub(crate) struct Assessment {
     pub(crate) groups: Vec<annulus_health::GroupView>,
     /// The node whose turn it is to exit and mend a table.
     pub(crate) next_to_restart: Option<u32>,
+    /// This node's turn to exit, if one of its replicas has panicked.
+    pub(crate) exit_turn: annulus_health::ExitTurn,
     pub(crate) at: BootTime,
 }
 
@@ -131,7 +133,16 @@ impl Monitor {
             let (sample, at) = (evidence.samples.last()?.clone(), self.local.env.clock.boot());
             let (nodes, groups) = (cluster.nodes(), cluster.groups());
             let next_to_restart = annulus_health::next_to_restart(&sample, &cluster);
-            Some(Arc::new(Assessment { report, sample, nodes, groups, next_to_restart, at }))
+            let exit_turn = annulus_health::turn_after_panic(&cluster, self.local.info.id.0);
+            Some(Arc::new(Assessment {
+                report,
+                sample,
+                nodes,
+                groups,
+                next_to_restart,
+                exit_turn,
+                at,
+            }))
         });
         self.latest.send_replace(assessment.clone());
         assessment

@@ -43,10 +43,10 @@ pub(super) async fn check_unknown(
     names: &mut GroupNames,
 ) -> Result<(), Error> {
     let mut pause = MIN_PAUSE;
-    let mut give_up_at = Instant::now() + GRACE;
+    let mut give_up_at = None;
     while views.iter().any(|view| view.verdict == Verdict::Unknown)
         && context.budget() >= MIN_ROUND_TIME
-        && Instant::now() < give_up_at
+        && give_up_at.is_none_or(|at| Instant::now() < at)
     {
         sleep(pause.min(context.budget() / 4)).await;
         pause = (pause * 2).min(MAX_PAUSE);
@@ -72,7 +72,10 @@ pub(super) async fn check_unknown(
             views.extend(Box::pin(check(context, client, group, shards, shard)).await?);
         }
         if has_checked || is_any_listening(&table, &awaited, context.budget() / 2).await {
-            give_up_at = Instant::now() + GRACE;
+            give_up_at = None;
+        } else if give_up_at.is_none() {
+            give_up_at = Some(Instant::now() + GRACE);
+            pause = MIN_PAUSE;
         }
     }
     Ok(())
