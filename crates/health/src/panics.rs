@@ -115,6 +115,15 @@ mod tests {
     }
 
     #[test]
+    fn lone_panic_is_urgent_if_another_voter_does_not_answer() {
+        let evidence = evidence(3, |sample| {
+            sample.status.nodes[0].replicas[0].halted = PANICKED.to_owned();
+            sample.status.nodes.pop();
+        });
+        assert!(turn_after_panic(&evidence.cluster().unwrap(), 1).is_urgent);
+    }
+
+    #[test]
     fn lone_panic_waits_for_a_node_that_is_catching_up() {
         let evidence = evidence(3, |sample| {
             for node in &mut sample.status.nodes[1..] {

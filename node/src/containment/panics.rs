@@ -67,8 +67,14 @@ impl Containment {
         }
     }
 
+    /// The replicas that have panicked, unless a replacement has taken their place on this node.
     fn panicked(&self) -> Vec<StreamId> {
-        self.view.host().map(|host| host.panicked()).unwrap_or_default()
+        let Some(host) = self.view.host() else { return Vec::new() };
+        let mut streams = host.panicked();
+        streams.retain(|stream| {
+            host.group(stream.group).is_none_or(|open| open.replica() == stream.replica)
+        });
+        streams
     }
 
     async fn wait_for_turn(&self) {

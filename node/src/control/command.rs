@@ -257,6 +257,16 @@ impl Commands {
         }
     }
 
+    /// Whether the groups have a majority without this node's panicked replicas, whose data is intact. The manager
+    /// notices a dead voter only after seconds, so the nodes are asked now.
+    async fn can_spare_panicked(&self) -> Option<bool> {
+        let own = self.local.info.id;
+        let mut admin = self.view.connect_admin(own).await?;
+        let status = admin.status(v1::StatusRequest { header: None, local: false }).await.ok()?;
+        let cluster = annulus_health::Cluster::new(status.get_ref()).ok()?;
+        Some(!annulus_health::turn_after_panic(&cluster, own.0).is_urgent)
+    }
+
     /// Creates an empty replica, unless it is already open. Another replica of the same group is closed if it has
     /// failed; if it is healthy, the command fails.
     async fn create(
@@ -268,6 +278,12 @@ impl Commands {
     ) -> Result<(), Error> {
         if replica.0 == 0 {
             return Err(Error::bad_request("replica", "is missing"));
+        }
+        if host.panicked().iter().any(|stream| stream.group == id) {
+            let checked = tokio::time::timeout(limit, Box::pin(self.can_spare_panicked())).await;
+            if checked != Ok(Some(true)) {
+                return Err(Error::not_ready("a group may need a replica that has panicked here"));
+            }
         }
         // Only the wait for the lock has a timeout, because opening a replica must not be cancelled.
         let change_lock = tokio::time::timeout(limit, self.replicas.change_lock.lock()).await;
