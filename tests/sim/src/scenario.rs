@@ -100,7 +100,8 @@ async fn put(world: &World) -> anyhow::Result<String> {
 
     let messages = messages(world);
     let relevant = messages[before..].iter().filter(|it| it.group.is_none_or(|id| id == group.0));
-    Ok(text(relevant))
+    // Replies to earlier messages may still be in flight.
+    Ok(text(relevant.skip_while(|message| message.from != Party::Host(client_host()))))
 }
 
 /// Waits until all replicas of the group have the same applied index.
