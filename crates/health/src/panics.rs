@@ -120,7 +120,11 @@ mod tests {
             sample.status.nodes[0].replicas[0].halted = PANICKED.to_owned();
             sample.status.nodes.pop();
         });
-        assert!(turn_after_panic(&evidence.cluster().unwrap(), 1).is_urgent);
+        let cluster = evidence.cluster().unwrap();
+        assert!(turn_after_panic(&cluster, 1).is_urgent);
+        let replicas = &evidence.samples[0].status.nodes[0].replicas;
+        assert!(!cluster.has_reported_majority(replicas[0].group));
+        assert!(cluster.has_reported_majority(replicas[1].group));
     }
 
     #[test]

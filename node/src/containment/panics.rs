@@ -83,9 +83,11 @@ impl Containment {
         let mut wait = Wait::default();
         while !self.panicked().is_empty() {
             sleep(QUERY_INTERVAL).await;
-            if let Some(assessment) = Box::pin(self.monitor.assess()).await
-                && wait.is_over(assessment.exit_turn, clock.boot().since(started))
-            {
+            // A node that cannot see its cluster must not wait for ever.
+            let unknown = ExitTurn { earlier_nodes: 0, is_needed: true, is_urgent: true };
+            let assessment = Box::pin(self.monitor.assess()).await;
+            let turn = assessment.map_or(unknown, |assessment| assessment.exit_turn);
+            if wait.is_over(turn, clock.boot().since(started)) {
                 return;
             }
         }
@@ -98,6 +100,8 @@ struct Wait {
     earlier_nodes: usize,
     /// The queries in a row in which no group needed the node.
     spared_queries: usize,
+    /// The last point of the wait at which the halted groups had their majority.
+    urgent_since: Duration,
 }
 
 impl Wait {
@@ -105,7 +109,10 @@ impl Wait {
         self.earlier_nodes = self.earlier_nodes.max(turn.earlier_nodes);
         self.spared_queries = if turn.is_needed { 0 } else { self.spared_queries + 1 };
         let turns = u32::try_from(self.earlier_nodes + 1).unwrap_or(u32::MAX);
-        let is_overdue = turn.is_urgent && waited >= MAX_TURN_WAIT * turns;
+        if !turn.is_urgent {
+            self.urgent_since = waited;
+        }
+        let is_overdue = waited >= self.urgent_since + MAX_TURN_WAIT * turns;
         is_overdue || self.spared_queries > 1 + turn.earlier_nodes * QUERIES_PER_TURN
     }
 }
@@ -135,6 +142,14 @@ mod tests {
         assert_eq!(exit_s(0, true, true), Some(60));
         assert_eq!(exit_s(2, true, true), Some(180));
         assert_eq!(exit_s(0, true, false), None);
+
+        let mut wait = Wait::default();
+        for (seconds, is_urgent, is_over) in
+            [(500, false, false), (501, true, false), (560, true, true)]
+        {
+            let turn = ExitTurn { earlier_nodes: 0, is_needed: true, is_urgent };
+            assert_eq!(wait.is_over(turn, Duration::from_secs(seconds)), is_over, "{seconds} s");
+        }
     }
 
     #[test]

@@ -257,14 +257,13 @@ impl Commands {
         }
     }
 
-    /// Whether the groups have a majority without this node's panicked replicas, whose data is intact. The manager
+    /// Whether the group has a majority without this node's panicked replica, whose data is intact. The manager
     /// notices a dead voter only after seconds, so the nodes are asked now.
-    async fn can_spare_panicked(&self) -> Option<bool> {
-        let own = self.local.info.id;
-        let mut admin = self.view.connect_admin(own).await?;
+    async fn can_spare_panicked(&self, group: GroupId) -> Option<bool> {
+        let mut admin = self.view.connect_admin(self.local.info.id).await?;
         let status = admin.status(v1::StatusRequest { header: None, local: false }).await.ok()?;
         let cluster = annulus_health::Cluster::new(status.get_ref()).ok()?;
-        Some(!annulus_health::turn_after_panic(&cluster, own.0).is_urgent)
+        Some(cluster.has_reported_majority(group.0))
     }
 
     /// Creates an empty replica, unless it is already open. Another replica of the same group is closed if it has
@@ -280,9 +279,11 @@ impl Commands {
             return Err(Error::bad_request("replica", "is missing"));
         }
         if host.panicked().iter().any(|stream| stream.group == id) {
-            let checked = tokio::time::timeout(limit, Box::pin(self.can_spare_panicked())).await;
+            let checked = tokio::time::timeout(limit, Box::pin(self.can_spare_panicked(id))).await;
             if checked != Ok(Some(true)) {
-                return Err(Error::not_ready("a group may need a replica that has panicked here"));
+                return Err(Error::not_ready(
+                    "the group may need the replica that has panicked here",
+                ));
             }
         }
         // Only the wait for the lock has a timeout, because opening a replica must not be cancelled.

@@ -48,6 +48,16 @@ impl Cluster<'_> {
         self.reported(group, member).is_some_and(|it| it.halted.is_empty() || it.is_distrusted)
     }
 
+    /// Whether a majority of the group's voters have reported that they vote.
+    #[must_use]
+    pub fn has_reported_majority(&self, group: u64) -> bool {
+        let Some((_, members)) = self.memberships().find(|(id, _)| *id == group) else {
+            return false;
+        };
+        let voters = || members.iter().filter(|member| !member.learner);
+        2 * voters().filter(|member| self.votes(group, member)).count() > voters().count()
+    }
+
     /// Whether a majority votes, and one of them is intact. A voter that is only out of reach may do both.
     fn can_elect(&self, group: u64, members: &[v1::MemberRoute]) -> bool {
         let voters = || members.iter().filter(|member| !member.learner);
