@@ -4,16 +4,17 @@
 //! the nodes therefore each ask for the lost nodes' status at their client addresses, which every release answers.
 //!
 //! A reply counts for the cluster and node that it names, because an address may have a new owner. A wiped node has no
-//! replicas and a corrupt replica is out of service, so neither serves.
+//! replicas and a corrupt replica is out of service, so neither serves. A replica that has panicked counts as serving,
+//! because its node restarts to reopen it.
 //!
-//! Failure: an address that is silent, or that rejects the credentials, blocks nothing. Otherwise a hung machine or
-//! another cluster could prevent a recovery for ever.
+//! Failure: an address that is silent, or that rejects the credentials, only causes a warning. Otherwise a hung
+//! machine or another cluster could prevent a recovery for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_types::{Error, ErrorKind, GroupId};
+use annulus_types::{Error, ErrorKind, GroupId, halt};
 use futures_util::future::join_all;
 
 use crate::client::Builder;
@@ -35,8 +36,8 @@ pub enum Action {
 #[derive(Debug, Default)]
 pub struct RunningNodes {
     reports: Vec<v1::NodeStatus>,
-    /// The reason for each address at which TLS or the credentials failed, or whose node is still starting.
-    denials: BTreeMap<String, String>,
+    /// The reason for each address at which TLS or the credentials failed, or whose node is silent or starting.
+    unidentified: BTreeMap<String, String>,
 }
 
 impl RunningNodes {
@@ -57,7 +58,7 @@ impl RunningNodes {
             match result {
                 Ok(Some(reply)) => running.add_reply(cluster_id, reply),
                 Ok(None) => {}
-                Err(reason) => _ = running.denials.insert(address, reason),
+                Err(reason) => _ = running.unidentified.insert(address, reason),
             }
         }
         running
@@ -80,12 +81,12 @@ impl RunningNodes {
         }
     }
 
-    /// The reason to refuse the action, if any of the `lost` nodes has a replica in service.
+    /// The reason to refuse the action, if any of the `lost` nodes is serving.
     #[must_use]
     pub fn objection(&self, action: Action, lost: &[u32]) -> Option<String> {
         // Only an adoption competes with the replicas of the manager.
         let serves = |replica: &v1::ReplicaStatus| {
-            replica.halted.is_empty()
+            (replica.halted.is_empty() || replica.halted == halt::PANICKED)
                 && (replica.group != GroupId::MANAGER.0 || action == Action::Adoption)
         };
         let mut serving = BTreeMap::new();
@@ -125,13 +126,14 @@ impl RunningNodes {
         }
     }
 
-    /// One line for each process that answered without identifying itself.
+    /// One line for each address that may have a process which did not identify itself.
     #[must_use]
     pub fn warnings(&self) -> String {
         let mut text = String::new();
-        for (address, reason) in &self.denials {
+        for (address, reason) in &self.unidentified {
             text += &format!(
-                "warning: cannot identify the process at {} ({reason}); stop it if it has a lost node's data\n",
+                "warning: cannot tell whether a lost node is running at {} ({reason}); make sure that it is \
+                    stopped\n",
                 address.escape_debug()
             );
         }
@@ -157,14 +159,24 @@ pub fn down_nodes(overview: &v1::OverviewReply, lost: &[u32]) -> Vec<u32> {
 /// Returns `None` if no member of any cluster answers, and an error if the process does not identify itself.
 async fn own_status(builder: Builder) -> Result<Option<v1::StatusReply>, String> {
     let client = builder.connect_lazily().map_err(|error| error.to_string())?;
-    match Box::pin(client.status_if_running()).await {
-        Ok(reply) => Ok(Some(reply)),
-        Err(error) if matches!(error.kind, ErrorKind::Unauthenticated | ErrorKind::Forbidden) => {
-            Err(error.to_string())
-        }
-        Err(error) if error.retry_after_ms > 0 => Err(error.to_string()),
-        Err(_) => client.tls_problem().map_or(Ok(None), Err),
+    let clock = &client.env().clock;
+    let started = clock.boot();
+    let error = match Box::pin(client.status_if_running()).await {
+        Ok(reply) => return Ok(Some(reply)),
+        Err(error) => error,
+    };
+    let is_denied = matches!(error.kind, ErrorKind::Unauthenticated | ErrorKind::Forbidden);
+    if is_denied || error.retry_after_ms > 0 {
+        return Err(error.to_string());
     }
+    if let Some(problem) = client.tls_problem() {
+        return Err(problem);
+    }
+    // A closed port fails at once, whereas a paused node is silent and may resume.
+    if clock.boot().since(started) >= client.default_deadline() / 2 {
+        return Err("no reply, so it may only be paused or cut off".to_owned());
+    }
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -201,6 +213,7 @@ mod tests {
             ("partly corrupt", CLUSTER, status(2, &[(7, "corrupt"), (8, "")]), true, true),
             ("only the manager", CLUSTER, status(2, &[(0, ""), (7, "corrupt")]), false, true),
             ("corrupt", CLUSTER, status(2, &[(0, "corrupt"), (7, "corrupt")]), false, false),
+            ("panicked", CLUSTER, status(2, &[(7, halt::PANICKED)]), true, true),
             ("wiped", CLUSTER, status(2, &[]), false, false),
             ("another node", CLUSTER, status(4, &[(7, "")]), false, false),
             ("another cluster", &[2; 16][..], status(2, &[(7, "")]), false, false),

@@ -76,6 +76,12 @@ async fn nodes_behind_a_partition_are_given_up_only_once_they_have_stopped() {
         refused.assert(2, &format!("node 3 ({nowhere}) is still serving"));
     }
 
+    cluster.pause(3).unwrap();
+    let command = format!("kvctl recover --lost 2,3 --dry-run --endpoints {endpoints}");
+    let warned = run(shell(&command), READY).await;
+    let warning = format!("running at {} (no reply", cluster.endpoint(3));
+    assert!(warned.code == 0 && warned.stderr.contains(&warning), "{warned:?}");
+
     cluster.kill(3).unwrap();
     assert_eq!(kvctl_at(&cluster, 1, "recover --lost 2,3 --yes").await.json()["recovered"], true);
 }
