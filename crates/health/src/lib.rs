@@ -62,7 +62,7 @@ pub use crate::forecast::{
     Capacity, DiskUse, NodeCapacity, are_sizes_due, days_until_full, forecast_disk, record_sizes,
 };
 pub use crate::nodes::HUNG_SYNC_US;
-pub use crate::panics::{ExitTurn, turn_after_panic};
+pub use crate::panics::{ExitTurn, restart_advice, turn_after_panic};
 pub use crate::report::{Report, diagnose};
 pub use crate::sample::{Sample, placement_of};
 pub use crate::setup::memory_shortage;

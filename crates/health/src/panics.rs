@@ -56,8 +56,8 @@ pub fn turn_after_panic(cluster: &Cluster<'_>, node: u32) -> ExitTurn {
     turn
 }
 
-/// Replaces the action of each finding that a restart may resolve.
-pub(crate) fn advise_restart(cluster: &Cluster<'_>, findings: &mut [Finding]) {
+/// The group and node of each voter that has panicked, and that its group cannot replace.
+fn awaiting_restart(cluster: &Cluster<'_>) -> Vec<(u64, u32)> {
     let mut panicked = Vec::new();
     for (group, members) in cluster.memberships() {
         for voter in members.iter().filter(|member| !member.learner) {
@@ -68,6 +68,30 @@ pub(crate) fn advise_restart(cluster: &Cluster<'_>, findings: &mut [Finding]) {
             }
         }
     }
+    panicked
+}
+
+/// The advice that must precede any offer of a recovery, if a restart may make that unnecessary.
+#[must_use]
+pub fn restart_advice(cluster: &Cluster<'_>) -> Option<String> {
+    advice_for(awaiting_restart(cluster).iter())
+}
+
+fn advice_for<'a>(panicked: impl Iterator<Item = &'a (u64, u32)>) -> Option<String> {
+    let nodes: BTreeSet<u32> = panicked.map(|(_, node)| *node).collect();
+    if nodes.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "Restart {}, which reopens the replicas that have panicked, with all their data. Start any nodes that are down \
+            first, and restart one node at a time. Report the panic in the log as a bug.",
+        name_nodes(&Vec::from_iter(nodes))
+    ))
+}
+
+/// Replaces the action of each finding that a restart may resolve.
+pub(crate) fn advise_restart(cluster: &Cluster<'_>, findings: &mut [Finding]) {
+    let panicked = awaiting_restart(cluster);
     for finding in findings {
         let causes = panicked.iter().filter(|(group, node)| match finding.check {
             "no-leader" => finding.groups.contains(group),
@@ -75,15 +99,8 @@ pub(crate) fn advise_restart(cluster: &Cluster<'_>, findings: &mut [Finding]) {
             "replica-halted" => finding.node == Some(*node),
             _ => false,
         });
-        let mut nodes: Vec<u32> = causes.map(|(_, node)| *node).collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        if !nodes.is_empty() {
-            finding.action = format!(
-                "Restart {}, which reopens the replicas that have panicked, with all their data. Start any nodes that \
-                    are down first, and restart one node at a time. Report the panic in the log as a bug.",
-                name_nodes(&nodes)
-            );
+        if let Some(advice) = advice_for(causes) {
+            finding.action = advice;
         }
     }
 }
@@ -147,6 +164,7 @@ mod tests {
                     node.replicas[0].halted = reason.to_owned();
                 }
             });
+            assert_eq!(restart_advice(&evidence.cluster().unwrap()).is_some(), is_enough);
             let findings = diagnose(&evidence).unwrap().findings;
             for check in ["no-leader", "replica-halted"] {
                 let action = &findings.iter().find(|found| found.check == check).unwrap().action;

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::lost_nodes::{Action, PROBE_TIMEOUT, RunningNodes, addresses_of, down_nodes};
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::Cluster;
+use annulus_health::{Cluster, restart_advice};
 use annulus_proto::v1;
 use annulus_text::table::{Table, commas, numbers, words};
 use serde::Serialize;
@@ -186,11 +186,13 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         check_not_serving(context, &client, &args.lost).await.map_err(nothing_applied)?;
     let has_work = reply.running || !reply.groups.is_empty();
     let mut view = RecoverView::new(args, reply);
-    let warning = other_losses(&client, &args.lost).await;
+    let status = client.status(false).await.ok();
+    let cluster = status.as_ref().and_then(|status| Cluster::new(status).ok());
+    let warning = cluster.as_ref().and_then(|cluster| other_losses(cluster, &args.lost));
     if let Some(warning) = warning.as_ref().filter(|_| !has_work) {
         return Err(Error::bad_request("lost", warning.clone()));
     }
-    let healing = if has_work { None } else { still_healing(&client).await };
+    let healing = if has_work { None } else { cluster.as_ref().and_then(still_healing) };
     if let Some(reason) = healing.clone().filter(|_| !args.consent.dry_run && args.lost.is_empty())
     {
         return Err(Error::refused(ErrorKind::NotReady { reason }));
@@ -198,6 +200,9 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let mut err =
         warning.or(healing).map(|warning| format!("warning: {warning}\n")).unwrap_or_default();
     err.push_str(&unidentified);
+    if let Some(restart) = cluster.as_ref().and_then(restart_advice) {
+        err += &format!("warning: a recovery may be unnecessary. {restart}\n");
+    }
     if args.consent.dry_run || !has_work {
         return Ok(Answer { err, ..Answer::one(context.format, &view, preview_text) });
     }
@@ -255,9 +260,8 @@ async fn check_not_serving(
 }
 
 /// Describes the nodes beyond `lost` without which groups have no majority now.
-async fn other_losses(client: &Client, lost: &[u32]) -> Option<String> {
-    let status = client.status(false).await.ok()?;
-    let mut nodes = Cluster::new(&status).ok()?.lost_majority()?.nodes;
+fn other_losses(cluster: &Cluster<'_>, lost: &[u32]) -> Option<String> {
+    let mut nodes = cluster.lost_majority()?.nodes;
     nodes.retain(|node| !lost.contains(node));
     (!nodes.is_empty()).then(|| {
         format!("{} unavailable too; bring them back, or add them to --lost", subject(&nodes))
@@ -265,9 +269,8 @@ async fn other_losses(client: &Client, lost: &[u32]) -> Option<String> {
 }
 
 /// Describes the groups that have lost half of their copies, but that the manager has not given up on.
-async fn still_healing(client: &Client) -> Option<String> {
-    let status = client.status(false).await.ok()?;
-    let count = Cluster::new(&status).ok()?.mostly_corrupt_groups().len();
+fn still_healing(cluster: &Cluster<'_>) -> Option<String> {
+    let count = cluster.mostly_corrupt_groups().len();
     (count > 0).then(|| {
         format!(
             "{count} groups have too few intact replicas, but may still repair themselves; if `kvctl doctor` \
@@ -293,17 +296,21 @@ async fn explain(client: &Client, error: Error) -> Error {
         return error;
     }
     let Ok(status) = client.status(false).await else { return error };
-    if !Cluster::new(&status).is_ok_and(|cluster| cluster.may_have_lost_manager()) {
+    let Ok(cluster) = Cluster::new(&status) else { return error };
+    if !cluster.may_have_lost_manager() {
         return error;
     }
     let Some(survivor) = status.nodes.iter().flat_map(|node| &node.info).next() else {
         return error;
     };
-    let reason = format!(
+    let mut reason = format!(
         "the manager has no leader within reach; if `kvctl status` confirms that its majority is lost too, \
             first run `{}`",
         adopt_command(&survivor.addr)
     );
+    if let Some(restart) = restart_advice(&cluster) {
+        reason += &format!(". That may be unnecessary, though. {restart}");
+    }
     Error::refused(ErrorKind::NotReady { reason })
 }
 

@@ -97,7 +97,11 @@ impl Diagnosis {
                 matches!(node.state, "up" | "draining") && !lost.nodes.contains(&node.id)
             };
             let endpoint = status.nodes.iter().find(is_live).map_or("HOST:PORT", |node| &node.addr);
-            recover::advice(&lost.nodes, lost.has_manager, endpoint)
+            let recovery = recover::advice(&lost.nodes, lost.has_manager, endpoint);
+            match annulus_health::restart_advice(&cluster) {
+                Some(restart) => format!("{restart}\n{recovery}"),
+                None => recovery,
+            }
         });
         let last_backup = evidence.samples.last().map(|it| LastBackup::of(&it.diagnostics));
         Ok(Self {
@@ -379,6 +383,17 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
         let shown = status_table(&status);
         assert!(shown.starts_with("All data is available; node 3 is down.\n"), "{shown}");
         assert!(shown.contains("groups         2, all with a leader; 2 lack a replica"), "{shown}");
+    }
+
+    #[test]
+    fn status_advises_a_restart_first_if_a_needed_replica_has_panicked() {
+        let mut reply = reply();
+        reply.nodes.drain(..2);
+        for replica in &mut reply.nodes[0].replicas {
+            replica.halted = annulus_types::halt::PANICKED.to_owned();
+        }
+        let advice = diagnosis(reply).advice.unwrap();
+        assert!(advice.starts_with("Restart node 3"), "{advice}");
     }
 
     #[test]
