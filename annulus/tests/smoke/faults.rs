@@ -10,8 +10,12 @@ use std::time::Duration;
 use annulus_client::{Client, Error};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::{WorkDir, wait_until};
+use annulus_proto::v1;
+use annulus_proto::v1::peer_client::PeerClient;
+use annulus_types::halt::is_panic;
+use prost::Message as _;
 
-use crate::support::{connect, start_with_shards};
+use crate::support::{channel, connect, start_with_shards};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -74,6 +78,32 @@ fn log(cluster: &Cluster) -> String {
     fs::read_to_string(cluster.path().join("node-1.log")).unwrap()
 }
 
+/// Acts as a manager that has not yet noticed that the panicked replica's group has no majority.
+async fn assert_panicked_replica_is_kept(cluster: &Cluster) {
+    let client = connect(cluster).await;
+    let status = client.status(true).await.unwrap();
+    let halted = status.nodes[0].replicas.iter().find(|replica| is_panic(&replica.halted)).unwrap();
+    let exported = client.admin().export_manager().await.unwrap();
+    let state = v1::ManagerState::decode(exported.state).unwrap();
+    let mut peer =
+        PeerClient::new(channel(&client.routes().await.unwrap().nodes[0].peer_addr).await);
+    let request = v1::CommandRequest {
+        era: state.era,
+        manager_incarnation: state.incarnation,
+        term: 1_000,
+        generation: 1_000,
+        node: 1,
+        incarnation: peer.describe(v1::DescribeRequest {}).await.unwrap().get_ref().incarnation,
+        group: halted.group,
+        knows_under_way: true,
+        command: Some(v1::command_request::Command::Create(v1::CreateReplica {
+            replica: halted.replica + 1_000,
+        })),
+    };
+    let refused = peer.command(request).await.unwrap_err();
+    assert!(refused.message().contains("may need the replica"), "{refused}");
+}
+
 #[tokio::test]
 async fn node_with_too_few_threads_says_so_at_startup_or_works_with_them() {
     let (mut cluster, dir) = Box::pin(stopped_node("few-threads")).await;
@@ -121,6 +151,7 @@ async fn entry_that_always_panics_stops_the_node_only_once() {
     assert_eq!(start(&mut cluster).await, None);
     let serves = || async { log(&cluster).contains("stays halted") && cluster.is_serving(1).await };
     Box::pin(wait_until("the other group serves", READY, serves)).await.unwrap();
+    Box::pin(assert_panicked_replica_is_kept(&cluster)).await;
 
     fs::remove_file(dir.path().join("poison")).unwrap();
     cluster.stop(1).await.unwrap();

@@ -278,16 +278,20 @@ impl Commands {
         if replica.0 == 0 {
             return Err(Error::bad_request("replica", "is missing"));
         }
-        if host.panicked().iter().any(|stream| stream.group == id) {
+        let mut lock_wait = limit;
+        let is_open = host.group(id).is_some_and(|group| group.replica() == replica);
+        if !is_open && host.panicked().iter().any(|stream| stream.group == id) {
             let checked = tokio::time::timeout(limit, Box::pin(self.can_spare_panicked(id))).await;
             if checked != Ok(Some(true)) {
                 return Err(Error::not_ready(
                     "the group may need the replica that has panicked here",
                 ));
             }
+            // The answer would go stale during a wait.
+            lock_wait = Duration::ZERO;
         }
         // Only the wait for the lock has a timeout, because opening a replica must not be cancelled.
-        let change_lock = tokio::time::timeout(limit, self.replicas.change_lock.lock()).await;
+        let change_lock = tokio::time::timeout(lock_wait, self.replicas.change_lock.lock()).await;
         let _change_guard =
             change_lock.map_err(|_| Error::not_ready("the node is busy with other changes"))?;
         // A newer manager may have taken over while this command waited.
