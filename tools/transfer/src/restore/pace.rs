@@ -131,6 +131,17 @@ mod tests {
         attempts
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn overload_is_waited_out_for_the_whole_timeout() {
+        let started = Instant::now();
+        let call = |deadline: Duration| async move {
+            sleep(deadline.min(MAX_DEADLINE)).await;
+            Err::<(), _>(Error::refused(ErrorKind::Overloaded))
+        };
+        retry(OVERLOAD_PATIENCE * 2, call).await.unwrap_err();
+        assert!(started.elapsed() >= OVERLOAD_PATIENCE * 2);
+    }
+
     #[tokio::test]
     async fn rate_limit_is_waited_out_and_an_unknown_outcome_is_not_repeated() {
         assert_eq!(attempts(Error::refused(ErrorKind::Overloaded)).await, 6);

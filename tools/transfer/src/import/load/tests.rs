@@ -136,3 +136,25 @@ async fn outage_stops_the_import_and_the_error_says_whether_anything_was_written
         assert!(progress.written < 80);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn overload_is_waited_out_for_the_whole_timeout() {
+    struct Overloaded(Error);
+
+    impl Store for Overloaded {
+        async fn write(&self, _: Record, _: bool) -> Result<Stored, Error> {
+            Err(self.0.clone())
+        }
+
+        async fn status(&self, _: OpIdText) -> Result<OpState, Error> {
+            Err(self.0.clone())
+        }
+    }
+
+    let store =
+        Overloaded(Error { retry_after_ms: 1_000, ..Error::refused(ErrorKind::Overloaded) });
+    let loader = Loader { store: &store, if_absent: false, timeout: OVERLOAD_PATIENCE * 2 };
+    let started = Instant::now();
+    loader.repeat(&records(1)[0], store.0.clone()).await.unwrap_err();
+    assert!(started.elapsed() >= loader.timeout);
+}
