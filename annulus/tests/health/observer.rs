@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use annulus_harness::cluster::{Cluster, READY};
+use annulus_runtime::Env;
+use annulus_tls::ClientTls;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{kvctl_command, run};
 
@@ -61,32 +63,40 @@ impl Health {
 /// A user who asks one node.
 pub struct Observer {
     endpoint: String,
-    url: String,
+    http: String,
     kvctl_flags: Vec<String>,
-    curl_flags: Vec<String>,
+    tls: Option<ClientTls>,
 }
 
 impl Observer {
     pub fn of(cluster: &Cluster, node: u16) -> Self {
-        let (endpoint, url) = (cluster.endpoint(node), format!("http://{}", cluster.http(node)));
-        Self { endpoint, url, kvctl_flags: Vec::new(), curl_flags: Vec::new() }
+        let (endpoint, http) = (cluster.endpoint(node), cluster.http(node));
+        Self { endpoint, http, kvctl_flags: Vec::new(), tls: None }
     }
 
     /// Connects with TLS and a client certificate.
     pub fn with_tls(self, ca: &Path, cert: &Path, key: &Path) -> Self {
-        let flags = |ca_flag: &str| {
-            let pairs = [(ca_flag, ca), ("--cert", cert), ("--key", key)];
-            pairs.map(|(flag, path)| [flag.to_owned(), path.display().to_string()]).concat()
-        };
-        let url = self.url.replace("http:", "https:");
-        Self { url, kvctl_flags: flags("--ca"), curl_flags: flags("--cacert"), ..self }
+        let files = [("ca", ca), ("cert", cert), ("key", key)];
+        let kvctl_flags = files.map(|(flag, path)| format!("--{flag}={}", path.display())).to_vec();
+        let tls = ClientTls::from_ca_file(ca).unwrap().identity_files(cert, key).unwrap();
+        Self { kvctl_flags, tls: Some(tls), ..self }
     }
 
+    /// Returns the body of a page, or an empty string if the node is unreachable.
     pub async fn get(&self, path: &str) -> String {
-        let mut curl = Command::new("curl");
-        curl.args(["--silent", "--noproxy", "*"]).args(&self.curl_flags);
-        curl.arg(format!("{}{path}", self.url));
-        run(curl, READY).await.stdout
+        let mut network = Env::real().unwrap().network;
+        if let Some(tls) = &self.tls {
+            network = tls.wrap_http1(network);
+        }
+        let request = format!("GET {path} HTTP/1.0\r\nhost: {}\r\n\r\n", self.http);
+        let exchange = async {
+            let mut stream = network.connect(&self.http).await.ok()?;
+            stream.write_all(request.as_bytes()).await.ok()?;
+            let mut reply = String::new();
+            stream.read_to_string(&mut reply).await.ok()?;
+            Some(reply.split_once("\r\n\r\n")?.1.to_owned())
+        };
+        timeout(READY, exchange).await.unwrap().unwrap_or_default()
     }
 
     /// Runs `status` or `doctor`, and checks the exit code of a report.
