@@ -175,7 +175,9 @@ impl Python {
         self.ruff()?;
         let config = "--config-file=client/python/pyproject.toml";
         let driver = "tests/jepsen-style/src/python/driver.py";
-        self.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python", driver])
+        self.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python", driver])?;
+        let support = "tests/interop/support";
+        self.run(&["-m", "mypy", "--strict", "--cache-dir=target/mypy", support])
     }
 
     fn pytest(&self, annulus: &Path, args: &[&str]) -> anyhow::Result<()> {
