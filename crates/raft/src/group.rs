@@ -415,10 +415,10 @@ impl Group {
         }
     }
 
-    /// Cheaper than [`Self::role`].
+    /// Cheaper than [`Self::role`]. A halted replica is no leader, although it never learns of its successor.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.replica.lease.view().leading.is_some()
+        self.replica.lease.view().leading.is_some() && self.replica.health.halted().is_none()
     }
 
     #[must_use]

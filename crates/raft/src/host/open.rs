@@ -88,7 +88,7 @@ impl Opener {
             self.create_log(stream).await?;
         }
         self.stores.check_log(stream)?;
-        // Building replays the committed entries. One that always panics must not keep the node from starting.
+        // Building replays the committed entries. A panic in one of them must not keep the node from starting.
         let building = AssertUnwindSafe(Box::pin(self.build(stream, machine, existed, campaigns)));
         let built = building.catch_unwind().await.unwrap_or_else(|_| {
             self.registry.set_absent(stream, 0, PANICKED_OPENING);
