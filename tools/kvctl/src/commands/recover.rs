@@ -188,6 +188,9 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let mut view = RecoverView::new(args, reply);
     let status = client.status(false).await.ok();
     let cluster = status.as_ref().and_then(|status| Cluster::new(status).ok());
+    if let Some(cluster) = &cluster {
+        warn_of_panics(cluster);
+    }
     let warning = cluster.as_ref().and_then(|cluster| other_losses(cluster, &args.lost));
     if let Some(warning) = warning.as_ref().filter(|_| !has_work) {
         return Err(Error::bad_request("lost", warning.clone()));
@@ -200,9 +203,6 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let mut err =
         warning.or(healing).map(|warning| format!("warning: {warning}\n")).unwrap_or_default();
     err.push_str(&unidentified);
-    if let Some(restart) = cluster.as_ref().and_then(restart_advice) {
-        err += &format!("warning: a recovery may be unnecessary. {restart}\n");
-    }
     if args.consent.dry_run || !has_work {
         return Ok(Answer { err, ..Answer::one(context.format, &view, preview_text) });
     }
@@ -259,6 +259,12 @@ async fn check_not_serving(
     Ok(running.warnings())
 }
 
+fn warn_of_panics(cluster: &Cluster<'_>) {
+    if let Some(restart) = restart_advice(cluster) {
+        tell(&format!("warning: a recovery may be unnecessary. {restart}\n"));
+    }
+}
+
 /// Describes the nodes beyond `lost` without which groups have no majority now.
 fn other_losses(cluster: &Cluster<'_>, lost: &[u32]) -> Option<String> {
     let mut nodes = cluster.lost_majority()?.nodes;
@@ -297,20 +303,18 @@ async fn explain(client: &Client, error: Error) -> Error {
     }
     let Ok(status) = client.status(false).await else { return error };
     let Ok(cluster) = Cluster::new(&status) else { return error };
+    warn_of_panics(&cluster);
     if !cluster.may_have_lost_manager() {
         return error;
     }
     let Some(survivor) = status.nodes.iter().flat_map(|node| &node.info).next() else {
         return error;
     };
-    let mut reason = format!(
+    let reason = format!(
         "the manager has no leader within reach; if `kvctl status` confirms that its majority is lost too, \
             first run `{}`",
         adopt_command(&survivor.addr)
     );
-    if let Some(restart) = restart_advice(&cluster) {
-        reason += &format!(". That may be unnecessary, though. {restart}");
-    }
     Error::refused(ErrorKind::NotReady { reason })
 }
 
