@@ -130,7 +130,7 @@ impl Group {
     /// `DiskFull` if no quorum has space; `Overloaded` if only this replica lacks space and is about to transfer
     /// leadership.
     pub fn check_growth(&self) -> Result<(), Error> {
-        if self.replica.lease.view().leading.is_none() {
+        if !self.is_leader() {
             // The proposal itself fails with `NotLeader`, which names the leader.
             return Ok(());
         }

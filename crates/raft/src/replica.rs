@@ -138,6 +138,7 @@ impl ReplicaState {
     /// `timing.lease`.
     pub(crate) fn presumed_leader(&self) -> Option<(ReplicaId, NodeId)> {
         let leader = match self.lease.view().leading {
+            Some(_) if self.health.halted().is_some() => return None,
             Some(vote) => vote.leader,
             None => {
                 let last_contact = self.promises.last_contact()?;

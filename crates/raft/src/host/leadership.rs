@@ -54,7 +54,8 @@ impl Leadership {
             .into_iter()
             .map(|group| async move { self.transfer(&group, limit).await });
         futures_util::future::join_all(transferred).await;
-        let over = self.registry.groups().into_iter().map(|group| async move {
+        let leaders = self.registry.groups().into_iter().filter(|group| group.is_leader());
+        let over = leaders.map(|group| async move {
             let mut view = group.replica.lease.watch();
             // Wait until this replica learns of a successor and steps down, or until the timeout.
             let led = view.wait_for(|view| view.leading.is_none() || !view.revoked);
@@ -65,7 +66,7 @@ impl Leadership {
 
     /// Transfers the leadership of one group to an eligible voter, preferring few broken links and a long log.
     pub(crate) async fn transfer(&self, group: &Group, limit: Duration) {
-        if group.replica.lease.view().leading.is_none() {
+        if !group.is_leader() {
             return;
         }
         let can_lead = |node| {

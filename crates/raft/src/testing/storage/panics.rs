@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use annulus_types::ShardId;
 use annulus_types::halt::{PANICKED, PANICKED_OPENING};
+use annulus_types::{NodeId, ShardId};
 use bytes::Bytes;
 
 use crate::error::HostError;
@@ -25,6 +25,7 @@ async fn leader_that_panics_halts_and_works_again_after_a_restart() {
         until("the panic is reported", || !cluster.host(1).panicked().is_empty()).await;
         assert_eq!(cluster.group(1).status().halted.as_deref(), Some(PANICKED));
         assert!(!cluster.group(1).is_leader(), "it would draw requests away from its successor");
+        assert_ne!(cluster.group(1).status().leader, Some(NodeId(1)));
         let leader = cluster.leader_among(&[2, 3]).await;
         cluster.propose(leader, "x", 1, TIMEOUT).await.expect("the majority works");
 
