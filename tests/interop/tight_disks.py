@@ -339,11 +339,15 @@ def advice(options: argparse.Namespace, cleanup: ExitStack) -> None:
     for size_mib in [1024, 1024, DISK_MIB]:
         cluster.start(size_mib=size_mib)
     cluster.init()
-    # A compaction fills the disk only for a moment.
-    while cluster.nodes[3].available() > 0 or "disk-full" not in cluster.doctor():
+    while True:
+        if cluster.nodes[3].available() <= 0:
+            finding = cluster.doctor().get("disk-full")
+            # A compaction fills the disk only for a moment, which may have passed while `doctor` ran.
+            if finding and cluster.nodes[3].available() <= 0:
+                break
         cluster.assert_running()
         cluster.load(4)
-    action = cluster.doctor()["disk-full"]["action"]
+    action = finding["action"]
     print(f"  with {len(cluster.expected) * VALUE_BYTES // MIB} MiB of data: {action}")
     assert "start another node with `--join`" in action
     cluster.start(size_mib=1024)
