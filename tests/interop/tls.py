@@ -69,7 +69,11 @@ def issue(name: str, issuer: str, extensions: str, key: str = "sec1", subject: s
     Path("extensions").write_text(extensions)
     request = openssl(f"req -new -key {name}.key -subj /O=Example/CN={subject or name}")
     signer = f"-key {name}.key" if issuer == name else f"-CA {issuer}.pem -CAkey {issuer}.key"
-    chain = openssl(f"x509 -req {signer} -days {days} {'-extfile extensions' if extensions else ''}", request)
+    validity = f"-days {days}"
+    # The releases of OpenSSL that take explicit dates refuse a negative number of days.
+    if days < 0 and b"not_after" in openssl("list -options x509"):
+        validity = "-not_before 20200101000000Z -not_after 20200102000000Z"
+    chain = openssl(f"x509 -req {signer} {validity} {'-extfile extensions' if extensions else ''}", request)
     if issuer == "intermediate":
         chain += Path("intermediate.pem").read_bytes()
     Path(f"{name}.pem").write_bytes(chain)
