@@ -391,6 +391,13 @@ impl RouteCache {
         learned
     }
 
+    /// Sends the group's next call to the voter after `target`, for a caller that keeps no state between its attempts.
+    pub(crate) fn pass_over(&mut self, token: Token, target: &Target, now_us: u64) {
+        if let Some(next) = self.target(token, Selector::Leader, Some(target.node), now_us) {
+            self.leaders.insert(next.group, Some(next.node));
+        }
+    }
+
     pub(crate) fn not_leading(&mut self, target: &Target) {
         if self.leader_of(target.group) == Some(target.node) {
             self.leaders.insert(target.group, None);

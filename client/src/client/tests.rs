@@ -228,6 +228,28 @@ async fn watches_and_scans_wait_for_a_node_that_is_not_ready_to_send_routes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn relayed_watch_gets_past_replicas_that_name_no_leader() {
+    use crate::retry::Failure;
+    use crate::routes::Selector;
+
+    let token = annulus_types::Token(0);
+    for error in [
+        NodeError::not_ready("the replica has halted"),
+        NodeError::refused(ErrorKind::NotLeader { leader: None }),
+        NodeError::refused(ErrorKind::StaleRoute { routes: None }),
+    ] {
+        let (_cluster, client) = started().await;
+        let mut tried = Vec::new();
+        for _ in 0..3 {
+            let target = client.inner.target(token, Selector::Leader, None).unwrap();
+            client.relayed_part_failed(token, Some(&target), Failure::Reported(error.clone()));
+            tried.push(target.node.0);
+        }
+        assert_eq!(tried, [2, 3, 1], "{error:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn routes_wait_for_a_restart_but_not_for_a_cluster_to_be_created() {
     let cluster = Cluster::start(None);
     let client = || cluster.builder().endpoints([addr(1)]).connect_lazily().unwrap();

@@ -64,6 +64,29 @@ impl Client {
         Ok(())
     }
 
+    /// Like [`Self::part_failed`], for another caller's part. Each of its retries is a first attempt here, and would
+    /// return to a halted replica, which names no successor.
+    pub(crate) fn relayed_part_failed(
+        &self,
+        token: Token,
+        target: Option<&Target>,
+        failure: Failure,
+    ) -> Error {
+        let (failure, is_repaired) = self.part_failed(target, failure);
+        if let (Some(target), Failure::Reported(Error { kind, .. })) = (target, &failure)
+            && !is_repaired
+            && matches!(
+                kind,
+                ErrorKind::NotReady { .. }
+                    | ErrorKind::NotLeader { leader: None }
+                    | ErrorKind::StaleRoute { .. }
+            )
+        {
+            self.inner.cache.lock().pass_over(token, target, self.inner.now_us());
+        }
+        failure.into_error()
+    }
+
     /// Updates the routes after a part has failed. Also returns whether the failure pointed to a better target.
     pub(crate) fn part_failed(&self, target: Option<&Target>, failure: Failure) -> (Failure, bool) {
         let Some(target) = target else { return (failure, false) };

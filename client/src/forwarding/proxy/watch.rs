@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_types::Error;
+use annulus_types::{Error, Token};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -138,11 +138,12 @@ impl Client {
         progress: watch::Receiver<u64>,
         reserve: Reserve,
     ) -> Result<BoxStream<'static, Result<v1::WatchUpdate, Error>>, Error> {
+        let token = Token(request.tokens.first().copied().unwrap_or_default());
         let mut target = None;
         let opened = self.open_part(request, progress, Some(reserve), &mut target).await;
         let client = self.clone();
         let report =
-            move |failure: Failure| client.part_failed(target.as_ref(), failure).0.into_error();
+            move |failure: Failure| client.relayed_part_failed(token, target.as_ref(), failure);
         let next = |mut part: Part| async move {
             part.next().await.map(|update| Some((Arc::unwrap_or_clone(update), part)))
         };
