@@ -186,10 +186,11 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         check_not_serving(context, &client, &args.lost).await.map_err(nothing_applied)?;
     let has_work = reply.running || !reply.groups.is_empty();
     let mut view = RecoverView::new(args, reply);
-    let status = client.status(false).await.ok();
-    let cluster = status.as_ref().and_then(|status| Cluster::new(status).ok());
-    if let Some(cluster) = &cluster {
-        warn_of_panics(cluster);
+    let status = client.status(false).await;
+    let cluster = status.as_ref().ok().and_then(|status| Cluster::new(status).ok());
+    match &cluster {
+        Some(cluster) => warn_of_panics(cluster),
+        None => tell(NO_STATUS),
     }
     let warning = cluster.as_ref().and_then(|cluster| other_losses(cluster, &args.lost));
     if let Some(warning) = warning.as_ref().filter(|_| !has_work) {
@@ -285,6 +286,8 @@ fn still_healing(cluster: &Cluster<'_>) -> Option<String> {
     })
 }
 
+const NO_STATUS: &str = "warning: the cluster's status is unavailable, so other nodes may be lost too, or a restart \
+    may be enough; check with `kvctl doctor`\n";
 const HALF_APPLIED: &str = "Transactions across shards can be left half applied, also in shards that kept their \
     majority. Check the data that they wrote, or restore a backup.";
 /// A mirror and a backup log only read their source, so the cluster cannot tell whether it has one.
