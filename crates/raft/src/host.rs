@@ -125,13 +125,14 @@ impl Host {
     /// as unavailable from then on. Does nothing if no other replica is open. Not cancel-safe.
     ///
     /// # Errors
-    /// `Occupied` if the open replica is healthy, or if it does not stop in time; retry in that case.
+    /// `Occupied` if the open replica is healthy, has panicked and may not be closed, or does not stop in time.
     pub async fn close_failed_replica(
         &self,
         group: GroupId,
         new_replica: ReplicaId,
+        may_close_panicked: bool,
     ) -> Result<(), HostError> {
-        self.opener.close_failed_replica(group, new_replica).await
+        self.opener.close_failed_replica(group, new_replica, may_close_panicked).await
     }
 
     /// Destroys replicas (H4).

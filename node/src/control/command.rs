@@ -280,7 +280,8 @@ impl Commands {
         }
         let mut lock_wait = limit;
         let is_open = host.group(id).is_some_and(|group| group.replica() == replica);
-        if !is_open && host.panicked().iter().any(|stream| stream.group == id) {
+        let has_panicked = !is_open && host.panicked().iter().any(|stream| stream.group == id);
+        if has_panicked {
             let checked = tokio::time::timeout(limit, Box::pin(self.can_spare_panicked(id))).await;
             if checked != Ok(Some(true)) {
                 return Err(Error::not_ready(
@@ -297,7 +298,7 @@ impl Commands {
         // A newer manager may have taken over while this command waited.
         self.replicas.fences.check(id, fence)?;
         // Close a failed replica that the new one replaces. A healthy replica is never closed.
-        Box::pin(host.close_failed_replica(id, replica))
+        Box::pin(host.close_failed_replica(id, replica, has_panicked))
             .await
             .map_err(|error| Error::not_ready(error.to_string()))?;
         // Drop the cached state machine, which belongs to the closed replica.

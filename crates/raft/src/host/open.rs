@@ -214,6 +214,7 @@ impl Opener {
         &self,
         group: GroupId,
         new_replica: ReplicaId,
+        may_close_panicked: bool,
     ) -> Result<(), HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
         let mut failed = self.registry.closing_of(group);
@@ -221,6 +222,10 @@ impl Opener {
         {
             let replica = open.replica();
             let reason = open.replica.health.halted().or_else(|| open.replica.health.distrusted());
+            // Its data is intact, so the caller must first check that the group can do without it.
+            if open.replica.health.has_panicked() && !may_close_panicked {
+                return Err(HostError::Occupied(replica));
+            }
             // A replica that stops during node shutdown has not failed.
             let Some(reason) = reason.filter(|_| !self.env.tasks.is_stopping()) else {
                 return Err(HostError::Occupied(replica));

@@ -84,7 +84,7 @@ impl Ticker {
             && (group.replica.health.distrusted().is_some()
                 || group.replica.disk_limits.rejects_entries()
                 || self.is_only_own_disk_hung(group));
-        if is_unfit && view.leading.is_some() && !view.revoked {
+        if is_unfit && group.is_leader() && !view.revoked {
             tracing::debug!(
                 group = %group.id(),
                 is_corrupt = group.replica.health.distrusted().is_some(),

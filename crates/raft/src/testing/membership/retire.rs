@@ -262,11 +262,13 @@ async fn destroyed_replica_stays_destroyed_after_restart() {
 async fn a_replica_that_failed_is_replaced_in_place() {
     let cluster = holding_x(3, 120, Weakened::default()).await;
     let (host, new) = (cluster.host(3), ReplicaId(33));
-    let healthy = host.close_failed_replica(GROUP, new).await;
+    let healthy = host.close_failed_replica(GROUP, new, false).await;
     assert!(matches!(healthy, Err(HostError::Occupied(id)) if id == replica_of(3)), "{healthy:?}");
     let applied = cluster.applied(3);
     cluster.group(3).distrust("a value does not match its checksum");
-    host.close_failed_replica(GROUP, new).await.expect("the old replica is marked as corrupt");
+    host.close_failed_replica(GROUP, new, false)
+        .await
+        .expect("the old replica is marked as corrupt");
     assert!(cluster.try_group(3).is_none());
     assert!(host.absent().iter().any(|(_, id, _)| *id == replica_of(3)));
     cluster.open_replica(3, new).await.expect("the old replica is closed");

@@ -87,7 +87,7 @@ async fn joins_after_corruption(lost: &[GroupId]) -> bool {
     assert!(host.wal().damage(StreamId { group: CHILD, replica: replica(CHILD, 3) }).is_some());
     for &group in lost {
         sources.group(3, group).distrust("a test");
-        host.close_failed_replica(group, ReplicaId(1)).await.unwrap();
+        host.close_failed_replica(group, ReplicaId(1), false).await.unwrap();
     }
     // The node reports a replica as missing once it can no longer create it.
     assert!(sources.run(&[3], ASK_TIME * 3, || !host.can_create_child(CHILD)).await);
