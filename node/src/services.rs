@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use annulus_auth::Authority;
 use annulus_ports::forwarding::reject_non_nodes;
-use annulus_ports::{Acceptor, Connections, GrpcPort, GrpcServers, PlainTextClients};
+use annulus_ports::{Acceptor, ClientSlots, Connections, GrpcPort, GrpcServers, PlainTextClients};
 use annulus_proto::v1::admin_server::AdminServer;
 use annulus_proto::v1::backup_server::BackupServer;
 use annulus_proto::v1::peer_server::PeerServer;
@@ -111,9 +111,9 @@ impl Servers {
             .add_service(InterceptedService::new(routes, reject_non_nodes))
             .add_service(InterceptedService::new(admin, reject_non_nodes))
             .add_service(InterceptedService::new(backup, reject_non_nodes));
-        let acceptor = |listener, port| {
-            Acceptor::new(listener, port, options.tls.clone(), process::max_clients())
-        };
+        let clients = ClientSlots::new(process::max_clients());
+        let acceptor =
+            |listener, port| Acceptor::new(listener, port, options.tls.clone(), &clients);
         let client = GrpcPort {
             acceptor: acceptor(client, Port::Client),
             routes: for_clients,

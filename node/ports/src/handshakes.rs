@@ -112,7 +112,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::incoming::Acceptor;
+    use crate::incoming::{Acceptor, ClientSlots};
 
     #[tokio::test]
     async fn silent_clients_do_not_hold_all_connections_of_the_http_port() {
@@ -133,7 +133,7 @@ mod tests {
         let addr = listener.local_addr().to_string();
 
         // This gives the port 16 connections, which is below its limit on handshakes.
-        let mut acceptor = Acceptor::new(listener, Port::Http, Some(tls), 64);
+        let mut acceptor = Acceptor::new(listener, Port::Http, Some(tls), &ClientSlots::new(64));
         let mut silent = Vec::new();
         for _ in 0..16 {
             silent.push(env.network.connect(&addr).await.unwrap());

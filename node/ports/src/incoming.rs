@@ -20,6 +20,22 @@ use tonic::transport::server::Connected;
 use crate::connections::{Connections, OpenConnection};
 use crate::handshakes::Handshakes;
 
+/// Further connections to the peer port take the slots of clients.
+const RESERVED_PEER_CONNECTIONS: usize = 128;
+
+/// The client connections that the limit on open files allows.
+pub struct ClientSlots {
+    limit: usize,
+    pool: Arc<Semaphore>,
+}
+
+impl ClientSlots {
+    #[must_use]
+    pub fn new(limit: usize) -> Self {
+        Self { limit, pool: Arc::new(Semaphore::new(limit)) }
+    }
+}
+
 /// An accepted connection.
 pub struct Accepted {
     pub stream: Stream,
@@ -35,21 +51,20 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// `max_clients` is the number of client connections that the limit on open files allows.
     pub fn new(
         listener: Arc<dyn Listener>,
         port: Port,
         tls: Option<NodeTls>,
-        max_clients: usize,
+        clients: &ClientSlots,
     ) -> Self {
-        let limit = match port {
-            Port::Client => Some(max_clients),
+        let own = |limit| Arc::new(Semaphore::new(limit));
+        let pools = match port {
+            Port::Client => vec![Arc::clone(&clients.pool)],
             // Health checks need no credential, so their connections must not use up the file descriptors.
-            Port::Http => Some((max_clients / 4).max(16)),
-            Port::Peer => None,
+            Port::Http => vec![own((clients.limit / 4).max(16))],
+            Port::Peer => vec![own(RESERVED_PEER_CONNECTIONS), Arc::clone(&clients.pool)],
         };
-        let permits = limit.map(|limit| Arc::new(Semaphore::new(limit)));
-        let sockets = Sockets { listener, port, permits, is_blocked: false };
+        let sockets = Sockets { listener, port, pools, is_blocked: false };
         Self { sockets, handshakes: tls.map(|tls| Handshakes::new(tls, port)) }
     }
 
@@ -87,7 +102,8 @@ impl Acceptor {
 pub(crate) struct Sockets {
     listener: Arc<dyn Listener>,
     port: Port,
-    permits: Option<Arc<Semaphore>>,
+    /// A connection takes its slot from the first pool that has one.
+    pools: Vec<Arc<Semaphore>>,
     /// Whether a warning has been logged since new connections last had to wait.
     is_blocked: bool,
 }
@@ -96,16 +112,12 @@ impl Sockets {
     /// Waits for the next connection. A failed accept is retried, because it affects only one connection or means that
     /// the process is out of file descriptors. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Accepted {
-        let permit = match self.permits.clone() {
-            Some(permits) => {
-                if permits.available_permits() == 0 {
-                    self.warn_blocked(&"client connections have reached the limit of open files");
-                }
-                // The semaphore is never closed.
-                permits.acquire_owned().await.ok()
-            }
-            None => None,
-        };
+        if self.is_full() {
+            self.warn_blocked(&"client connections have reached the limit of open files");
+        }
+        let slots = self.pools.iter().map(|pool| Box::pin(Arc::clone(pool).acquire_owned()));
+        // No semaphore is ever closed.
+        let permit = futures_util::future::select_all(slots).await.0.ok();
         loop {
             match self.listener.accept().await {
                 Ok((stream, remote)) => {
@@ -127,7 +139,7 @@ impl Sockets {
 
     /// Whether the port has as many connections as it may have.
     pub(crate) fn is_full(&self) -> bool {
-        self.permits.as_ref().is_some_and(|permits| permits.available_permits() == 0)
+        self.pools.iter().all(|pool| pool.available_permits() == 0)
     }
 
     /// Logs a warning once each time accepting becomes blocked.
@@ -214,5 +226,33 @@ impl AsyncWrite for Incoming {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_runtime::Env;
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn peer_port_takes_its_own_slots_then_those_of_clients_and_then_waits() {
+        let network = Env::real().unwrap().network;
+        let listener = network.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let addr = listener.local_addr().to_string();
+        let clients = ClientSlots::new(1);
+        let mut acceptor = Acceptor::new(listener, Port::Peer, None, &clients);
+        let mut accepted = Vec::new();
+        for _ in 0..=RESERVED_PEER_CONNECTIONS {
+            assert_eq!(clients.pool.available_permits(), 1);
+            let _connection = network.connect(&addr).await.unwrap();
+            accepted.push(acceptor.next().await);
+        }
+        assert_eq!(clients.pool.available_permits(), 0);
+        let _waiting = network.connect(&addr).await.unwrap();
+        assert!(acceptor.next().now_or_never().is_none());
+        accepted.pop();
+        assert!(acceptor.next().await.permit.is_some());
     }
 }

@@ -19,5 +19,5 @@ mod plain_text;
 pub use connections::Connections;
 pub use grpc::{GrpcPort, GrpcServers};
 pub use guard::authenticate;
-pub use incoming::{Accepted, Acceptor};
+pub use incoming::{Accepted, Acceptor, ClientSlots};
 pub use plain_text::PlainTextClients;
