@@ -73,10 +73,14 @@ impl Setup {
                     check.await
                 }
             };
-            let Ok((problems, limit_bytes, returned)) = checked else {
+            let Ok((mut problems, limit_bytes, returned)) = checked else {
                 return report("has panicked", "Read the node's log, and report this as a bug.");
             };
             check_files = returned;
+            if problems.iter().any(is_out_of_descriptors) {
+                tracing::warn!("cannot check the node's files; raise the open file limit");
+                problems.retain(|found| !is_out_of_descriptors(found));
+            }
             self.set_problems(problems);
             *self.memory_limit_bytes.lock() = limit_bytes;
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -140,6 +144,27 @@ impl Setup {
             expiring_certificate: tls
                 .map(|it| it.earliest_expiry().certificate)
                 .unwrap_or_default(),
+        }
+    }
+}
+
+/// Whether a check failed for a reason that says nothing about its file. Its advice may be to delete that file.
+fn is_out_of_descriptors(found: &v1::FileProblem) -> bool {
+    use rustix::io::Errno;
+    [Errno::MFILE, Errno::NFILE].iter().any(|errno| found.problem.contains(&errno.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lack_of_descriptors_is_told_from_an_unreadable_file() {
+        for (errno, expected) in [(24, true), (23, true), (5, false)] {
+            let problem =
+                format!("cannot read policy: {}", std::io::Error::from_raw_os_error(errno));
+            let found = v1::FileProblem { problem, ..Default::default() };
+            assert_eq!(is_out_of_descriptors(&found), expected, "{found:?}");
         }
     }
 }
