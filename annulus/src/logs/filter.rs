@@ -48,7 +48,9 @@ fn threshold(target: &str, level: LogLevel) -> Level {
 }
 
 fn is_enabled(metadata: &Metadata<'_>) -> bool {
-    *metadata.level() <= threshold(metadata.target(), LogLevel::current())
+    // This module logs an error for every message to a replica that has halted, which would bury the cause.
+    metadata.target() != "openraft::raft::raft_inner"
+        && *metadata.level() <= threshold(metadata.target(), LogLevel::current())
 }
 
 impl<S: Subscriber> Layer<S> for Filter {

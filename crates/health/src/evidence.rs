@@ -106,7 +106,7 @@ impl Evidence {
         let check = |sample| {
             let cluster = self.cluster_at(sample)?;
             let mut groups = groups::check(sample, &cluster);
-            panics::advise_restart(&cluster, &mut groups);
+            panics::advise_restart(sample, &cluster, &mut groups);
             let data = data::check(sample, &cluster);
             let transactions = transactions::check(sample);
             let (nodes, setup) = (nodes::check(sample), setup::check(sample));

@@ -10,6 +10,7 @@ use annulus_types::halt::{PANICKED, is_panic};
 
 use crate::cluster::{Cluster, Repair};
 use crate::finding::Finding;
+use crate::sample::Sample;
 use crate::text::name_nodes;
 
 /// The facts that decide when a node exits after a panic.
@@ -57,12 +58,13 @@ pub fn turn_after_panic(cluster: &Cluster<'_>, node: u32) -> ExitTurn {
 }
 
 /// The group and node of each voter that has panicked, and that its group cannot replace.
-fn awaiting_restart(cluster: &Cluster<'_>) -> Vec<(u64, u32)> {
+fn awaiting_restart(cluster: &Cluster<'_>, repairs_wait: bool) -> Vec<(u64, u32)> {
     let mut panicked = Vec::new();
     for (group, members) in cluster.memberships() {
         for voter in members.iter().filter(|member| !member.learner) {
             if cluster.reported(group, voter).is_some_and(|replica| replica.halted == PANICKED)
-                && cluster.repair_of(group, members) != Repair::Automatic
+                && (cluster.repair_of(group, members) != Repair::Automatic
+                    || (repairs_wait && !turn_after_panic(cluster, voter.node).is_needed))
             {
                 panicked.push((group, voter.node));
             }
@@ -74,7 +76,7 @@ fn awaiting_restart(cluster: &Cluster<'_>) -> Vec<(u64, u32)> {
 /// The advice that must precede any offer of a recovery, if a restart may make that unnecessary.
 #[must_use]
 pub fn restart_advice(cluster: &Cluster<'_>) -> Option<String> {
-    advice_for(awaiting_restart(cluster).iter())
+    advice_for(awaiting_restart(cluster, false).iter())
 }
 
 fn advice_for<'a>(panicked: impl Iterator<Item = &'a (u64, u32)>) -> Option<String> {
@@ -90,8 +92,8 @@ fn advice_for<'a>(panicked: impl Iterator<Item = &'a (u64, u32)>) -> Option<Stri
 }
 
 /// Replaces the action of each finding that a restart may resolve.
-pub(crate) fn advise_restart(cluster: &Cluster<'_>, findings: &mut [Finding]) {
-    let panicked = awaiting_restart(cluster);
+pub(crate) fn advise_restart(sample: &Sample, cluster: &Cluster<'_>, findings: &mut [Finding]) {
+    let panicked = awaiting_restart(cluster, sample.has_waiting_repair());
     for finding in findings {
         let causes = panicked.iter().filter(|(group, node)| match finding.check {
             "no-leader" => finding.groups.contains(group),

@@ -24,6 +24,22 @@ fn waiting_repair_names_the_missing_bytes_and_other_findings_refer_to_it() {
 }
 
 #[test]
+fn restart_is_advised_for_a_panic_whose_repair_waits_unless_a_group_needs_the_node() {
+    for is_needed in [false, true] {
+        let evidence = evidence(3, |sample| {
+            sample.status.nodes[0].shortages = vec![shortage(0, 1, 2)];
+            sample.status.nodes[0].replicas[1].halted = annulus_types::halt::PANICKED.to_owned();
+            if is_needed {
+                sample.status.nodes[1].replicas.remove(0);
+            }
+        });
+        let findings = diagnose(&evidence).unwrap().findings;
+        let halted = findings.iter().find(|found| found.check == "replica-halted").unwrap();
+        assert_eq!(halted.action.starts_with("Restart node 1"), !is_needed, "{}", halted.action);
+    }
+}
+
+#[test]
 fn shortages_of_a_former_manager_leader_are_ignored() {
     let summary = found(|sample| {
         sample.status.manager_leader = Some(2);
