@@ -495,6 +495,7 @@ impl Engine for FjallEngine {
         EngineStats {
             bytes: self.shared.disk_bytes.load(Ordering::Relaxed),
             uncompacted_runs: self.shared.throttle.runs() as u64,
+            ..EngineStats::default()
         }
     }
 }

@@ -99,6 +99,12 @@ pub struct EngineStats {
     pub bytes: u64,
     /// Sorted runs in level 0 that wait for compaction. Always 0 for an engine without levels.
     pub uncompacted_runs: u64,
+    /// The estimated part of `bytes` that belongs to deleted and overwritten rows, if the engine can tell.
+    pub dead_bytes: Option<u64>,
+    /// The sweeps that have dropped tables since the engine opened.
+    pub sweeps: u64,
+    /// Whether a compaction is due but does not fit in the free space. Writes stall at 24 `uncompacted_runs`.
+    pub is_compaction_deferred: bool,
 }
 
 /// A corrupt part of one of the engine's files (E7).

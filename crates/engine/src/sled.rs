@@ -291,7 +291,10 @@ impl Engine for SledEngine {
 
     fn stats(&self) -> EngineStats {
         // If the directory cannot be listed, the next batch reports the error.
-        EngineStats { bytes: self.shared.database.size_on_disk().unwrap_or(0), uncompacted_runs: 0 }
+        EngineStats {
+            bytes: self.shared.database.size_on_disk().unwrap_or(0),
+            ..EngineStats::default()
+        }
     }
 }
 
