@@ -2,7 +2,8 @@
 //!
 //! An archive in `testdata/released` is named after the commit that wrote it. It holds either the data directories of
 //! four stopped or killed nodes, or `backups`. Its `want.json` has every key that was ever written, with its value or
-//! null if it was deleted. If the backups have a log, `want-log.json` describes its end. To pack one:
+//! null if it was deleted. If the backups have a log, `want-log.json` describes its end. To pack one,
+//! delete the `ballast` files and run:
 //!
 //! ```text
 //! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd -15 --long=26
