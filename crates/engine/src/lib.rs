@@ -209,14 +209,6 @@ pub trait Engine: Send + Sync + Debug {
     /// [`Engine::is_crash_safe`] for whether to rely on that (E1).
     fn make_durable(&self) -> Result<(), EngineError>;
 
-    /// Flushes pending writes and frees the space of deleted and overwritten rows, for use when the disk is nearly
-    /// full. This is slow and temporarily needs free space about the size of the live data.
-    ///
-    /// An engine that reclaims space promptly by itself need not implement it.
-    fn reclaim_space(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
-
     /// The disk space that compactions hold only until they have finished. Blocks on the disk.
     fn compaction_bytes(&self) -> u64 {
         0

@@ -1,0 +1,369 @@
+//! The thread that runs all compactions, one at a time. fjall's own strategy is parked (`layout`).
+//!
+//! - A *merge* moves rows down one level (`levels`).
+//! - A *sweep* frees tables with many dead rows (`garbage`, `sweep`). Merges and sweeps take turns.
+//! - A *rewrite* merges all tables of a quiet engine. It removes what sweeps cannot reach: level 0, and tombstones that
+//!   are spread thinly over live tables, where they slow down scans.
+//!
+//! None starts unless its output fits on the disk, and each is abandoned if the space runs out after all (`cancel`).
+
+use std::collections::VecDeque;
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_runtime::Clock;
+use lsm_tree::compaction::PullDown;
+use lsm_tree::{AbstractTree as _, TableId};
+use parking_lot::Mutex;
+
+use super::cancel::{self, Outcome};
+use super::flush::flush_in_steps;
+use super::garbage::Survey;
+use super::levels::{self, Next};
+use super::room::Room;
+use super::tables::{Tables, bytes_of, keys};
+use super::writer::Shared;
+use super::{is_environmental, layout, read_failed, sweep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after an abandoned compaction, and between attempts to restore the stored strategy.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a survey is this many times its duration, within the limits below.
+const SURVEY_PAUSE_FACTOR: u64 = 30;
+const MIN_SURVEY_PAUSE_US: u64 = 500_000;
+const MAX_SURVEY_PAUSE_US: u64 = 10_000_000;
+/// One merge in this many serves the top levels, so that a deep level far above its target cannot stall the writes.
+const TOP_TURN: u64 = 4;
+/// Sweeps and early flushes add runs to level 0 only up to this number.
+const MAX_RUNS: usize = 16;
+/// The runs of a deferred level 0 are merged with each other at this number.
+const COLLAPSED_RUNS: usize = 8;
+/// An engine is quiet if it gets less than a memtable of writes in this time plus the duration of a rewrite.
+const MIN_QUIET_US: u64 = 5_000_000;
+const REWRITTEN_BYTES_PER_US: u64 = 64;
+/// That time doubles after each abandoned rewrite, up to this factor.
+const MAX_BACKOFF: u64 = 64;
+/// A rewrite for the sake of scans removes at least this many tombstones, and one per this many bytes.
+const MIN_TOMBSTONES: u64 = 10_000;
+const MAX_BYTES_PER_TOMBSTONE: u64 = 8_192;
+
+/// The figures that this thread shares with others.
+#[derive(Default)]
+pub(super) struct Status {
+    /// The bytes written since the last check for quiet.
+    pub(super) written_bytes: AtomicU64,
+    pub(super) dead_bytes: Mutex<Option<u64>>,
+    pub(super) sweeps: AtomicU64,
+    pub(super) is_deferred: AtomicBool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Merge,
+    Sweep,
+    Rewrite,
+}
+
+pub(super) struct Compactor {
+    shared: Arc<Shared>,
+    clock: Clock,
+    survey: Survey,
+    next_survey_us: u64,
+    /// The bytes of tables that only the memtable hides, and the writer's generation when they were estimated.
+    hidden: (u64, Option<u64>),
+    victims: VecDeque<TableId>,
+    /// Whether the victims were chosen for a full disk.
+    was_full: bool,
+    /// The sweeps that may run before the next merge.
+    sweep_turns: usize,
+    merges: u64,
+    next_quiet_us: u64,
+    backoff: u64,
+    /// Whether the files of replaced tables may still exist.
+    has_replaced: bool,
+}
+
+impl Compactor {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        let clock = Clock::real();
+        let now_us = clock.monotonic_us();
+        Self {
+            shared: Arc::clone(shared),
+            clock,
+            survey: Survey::default(),
+            next_survey_us: now_us + MIN_SURVEY_PAUSE_US,
+            hidden: (0, None),
+            victims: VecDeque::new(),
+            was_full: false,
+            sweep_turns: 0,
+            merges: 0,
+            next_quiet_us: now_us
+                + MIN_QUIET_US
+                + shared.keyspace.disk_space() / REWRITTEN_BYTES_PER_US,
+            backoff: 1,
+            has_replaced: false,
+        }
+    }
+
+    /// Runs until the engine closes or fails. `is_restored` tells whether the stored strategy is the ordinary one.
+    pub(super) fn run(mut self, mut is_restored: bool) {
+        let shared = Arc::clone(&self.shared);
+        let _fail_on_panic = shared.control.fail_on_panic("the compaction thread panicked");
+        if shared.keyspace.sealed_memtable_count() > 0 {
+            // fjall is flushing the recovered journal, and then deletes it. The writer reports a failure.
+            let _ =
+                shared.shrinker.during(&shared.dir, &shared.keyspace, || shared.wait_for_flush());
+        }
+        let mut pause = Duration::ZERO;
+        let mut next_restore_us = 0;
+        while shared.control.sleep(pause) {
+            if !is_restored && self.clock.monotonic_us() >= next_restore_us {
+                is_restored = layout::restore_stored(&shared.dir, shared.options).is_ok();
+                next_restore_us = self.clock.monotonic_us() + RETRY_INTERVAL.as_micros() as u64;
+            }
+            let _only_compaction = shared.compacting.lock();
+            match self.step(shared.room()) {
+                Ok(true) => pause = Duration::ZERO,
+                Ok(false) => pause = POLL_INTERVAL,
+                // The first failure has already recorded the cause.
+                Err(_) if shared.control.check().is_err() => return,
+                Err(error) => return shared.fail(&error),
+            }
+        }
+    }
+
+    /// Runs the next compaction, and returns whether there was one.
+    fn step(&mut self, room: Room) -> ::fjall::Result<bool> {
+        let shared = Arc::clone(&self.shared);
+        shared.throttle.sample(&shared.keyspace);
+        if !layout::is_parked(&shared.keyspace) {
+            // fjall merges only after a flush, for which a stalled writer would wait forever.
+            let strategy = Arc::clone(&shared.keyspace.config.compaction_strategy);
+            if shared.throttle.is_stalling() {
+                shared.keyspace.tree.compact(strategy, shared.gc_watermark())?;
+            }
+            return Ok(false);
+        }
+        let is_deferred = shared.status.is_deferred.load(Ordering::Relaxed);
+        shared.throttle.set_urgent(room.is_short() && !is_deferred);
+        if self.clock.monotonic_us() >= self.next_survey_us {
+            self.update_survey(room)?;
+        }
+        let has_worked = (self.sweep_turns > 0 && self.sweep(room)?)
+            || self.merge(room)?
+            || self.sweep(room)?
+            || self.rewrite_if_quiet(room)?;
+        if has_worked || self.has_replaced {
+            self.has_replaced = !shared.release_replaced()?;
+        }
+        Ok(has_worked)
+    }
+
+    fn merge(&mut self, room: Room) -> ::fjall::Result<bool> {
+        let shared = Arc::clone(&self.shared);
+        let tree = &shared.keyspace.tree;
+        let choose =
+            |is_top_only| levels::next(tree, shared.options.table_bytes(), room, is_top_only);
+        let next = match self.merges.is_multiple_of(TOP_TURN).then(|| choose(true)) {
+            Some(merge @ Next::Merge { .. }) => merge,
+            _ => choose(false),
+        };
+        let is_due = !matches!(next, Next::Idle);
+        let mut is_done = false;
+        if let Next::Merge { strategy, inputs } = next {
+            self.merges += 1;
+            self.sweep_turns = inputs;
+            let merge = || tree.compact(Arc::new(strategy), shared.gc_watermark());
+            is_done = self.attempt(Kind::Merge, room, || false, merge)?;
+        }
+        let is_deferred = is_due && !is_done;
+        let was_deferred = shared.status.is_deferred.swap(is_deferred, Ordering::Relaxed);
+        if !is_deferred {
+            return Ok(is_done);
+        }
+        if !was_deferred {
+            tracing::warn!(free_bytes = room.free, "a compaction is waiting for disk space");
+        }
+        shared.throttle.note_waiting();
+        if tree.l0_run_count() < COLLAPSED_RUNS || !room.fits(bytes_of(Tables::of(tree).level(0))) {
+            return Ok(false);
+        }
+        // This keeps deletes flowing. The output becomes the newest run, so no flush may overtake it.
+        let collapse = || {
+            let _no_flush = tree.get_flush_lock();
+            shared
+                .throttle
+                .unthrottled(|| tree.compact(Arc::new(PullDown(0, 0)), shared.gc_watermark()))
+        };
+        self.attempt(Kind::Merge, room, || false, collapse)
+    }
+
+    fn update_survey(&mut self, room: Room) -> ::fjall::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        let started_us = self.clock.monotonic_us();
+        self.next_survey_us = started_us + MAX_SURVEY_PAUSE_US;
+        if !shared.findings.all().is_empty() {
+            self.victims.clear();
+            return Ok(());
+        }
+        let tables = Tables::of(&shared.keyspace.tree);
+        let is_changed = self.survey.version != Some(tables.version);
+        if let Err(error) = self.survey.update(&tables) {
+            let error = read_failed(&shared, (Unbounded, Unbounded), error.into());
+            tracing::warn!(%error, "could not estimate the engine's dead bytes");
+            return Ok(());
+        }
+        let memtable = shared.keyspace.tree.active_memtable();
+        let generation = Some(shared.control.last_written());
+        if is_changed || self.hidden.1 != generation {
+            self.hidden = (self.survey.hidden_by(&tables, &memtable), generation);
+        }
+        if self.survey.version.is_some() {
+            *shared.status.dead_bytes.lock() =
+                Some(self.survey.estimate(tables.all()).dead + self.hidden.0);
+        }
+        if self.victims.is_empty() || self.was_full != room.is_full() {
+            self.victims = self.survey.victims(&tables, shared.options.table_bytes(), room);
+            self.was_full = room.is_full();
+        }
+        let now_us = self.clock.monotonic_us();
+        let pause_us = SURVEY_PAUSE_FACTOR * (now_us - started_us);
+        self.next_survey_us = now_us + pause_us.clamp(MIN_SURVEY_PAUSE_US, MAX_SURVEY_PAUSE_US);
+        // A few tombstones can hide far more than they will ever fill of the memtable.
+        if room.is_full() || self.hidden.0 > (2 * memtable.size()).max(bytes_of(tables.all()) / 64)
+        {
+            self.flush_hidden(room)?;
+        }
+        Ok(())
+    }
+
+    /// Flushes the memtable early if it hides enough, because only tables prove a row dead.
+    fn flush_hidden(&mut self, room: Room) -> ::fjall::Result<()> {
+        let tree = &self.shared.keyspace.tree;
+        if self.hidden.0 >= self.min_garbage_bytes()
+            && tree.l0_run_count() < MAX_RUNS
+            && room.fits(tree.active_memtable().size())
+        {
+            self.hidden = (0, None);
+            flush_in_steps(&self.shared)?;
+        }
+        Ok(())
+    }
+
+    fn sweep(&mut self, room: Room) -> ::fjall::Result<bool> {
+        let shared = Arc::clone(&self.shared);
+        let is_deferred = shared.status.is_deferred.load(Ordering::Relaxed);
+        // The copies must not make level 0 too large to merge.
+        let max_runs =
+            if room.is_short() && !is_deferred { levels::SHORT_THRESHOLD.into() } else { MAX_RUNS };
+        let may_copy = shared.keyspace.tree.l0_run_count() < max_runs;
+        while let Some(id) = self.victims.pop_front() {
+            let tables = Tables::of(&shared.keyspace.tree);
+            let Some(victim) = tables.all().find(|table| table.id() == id) else { continue };
+            let Some(swept) = self.survey.of_sweep(&tables, victim, shared.options.table_bytes())
+            else {
+                continue;
+            };
+            if !room.fits(2 * swept.live()) || (is_deferred && swept.dead < swept.live()) {
+                continue;
+            }
+            if !may_copy && (swept.live() > 0 || shared.throttle.is_stalling()) {
+                self.victims.push_front(id);
+                break;
+            }
+            self.sweep_turns = self.sweep_turns.saturating_sub(1);
+            let control = Arc::clone(&shared.control);
+            let sweep = || sweep::sweep(&shared, keys(victim), &mut |_| {});
+            return self.attempt(Kind::Sweep, room, move || control.is_stopped(), sweep);
+        }
+        Ok(false)
+    }
+
+    fn rewrite_if_quiet(&mut self, room: Room) -> ::fjall::Result<bool> {
+        let shared = Arc::clone(&self.shared);
+        let now_us = self.clock.monotonic_us();
+        if now_us < self.next_quiet_us {
+            return Ok(false);
+        }
+        let tree = &shared.keyspace.tree;
+        let tables = Tables::of(tree);
+        let all = self.survey.estimate(tables.all());
+        self.next_quiet_us =
+            now_us + (MIN_QUIET_US + all.bytes / REWRITTEN_BYTES_PER_US) * self.backoff;
+        let written_bytes = shared.status.written_bytes.swap(0, Ordering::Relaxed);
+        if written_bytes > shared.options.memtable_bytes * self.backoff
+            || shared.findings.has_bad_table()
+        {
+            return Ok(false);
+        }
+        let rows: u64 = tables.all().map(|table| table.metadata.item_count).sum();
+        let min_tombstones = MIN_TOMBSTONES.max(rows / 4).max(all.bytes / MAX_BYTES_PER_TOMBSTONE);
+        let is_worthwhile = all.deleted >= self.min_garbage_bytes().max(all.bytes / 8)
+            || tree.tombstone_count() >= min_tombstones;
+        if !is_worthwhile || !room.fits(all.live() + room.reserve) {
+            if self.hidden.0 >= all.bytes / 8 {
+                self.flush_hidden(room)?;
+            }
+            return Ok(false);
+        }
+        // The memtable's tombstones go too. The flush drops overwritten rows only below the readers' snapshot.
+        shared.release_replaced()?;
+        flush_in_steps(&shared)?;
+        // Let fjall try its strategy after that flush. One of its workers busy-waits while the rewrite blocks another.
+        shared.control.sleep(POLL_INTERVAL);
+        let watched = Arc::clone(&shared);
+        let should_cancel = move || {
+            watched.control.is_stopped()
+                || watched.throttle.is_behind()
+                || watched.room().free < room.reserve
+        };
+        let table_bytes = levels::table_bytes(all.live(), shared.options.table_bytes(), room);
+        let rewrite = || tree.major_compact(table_bytes, shared.gc_watermark());
+        let is_done = self.attempt(Kind::Rewrite, room, should_cancel, rewrite)?;
+        self.backoff = if is_done { 1 } else { MAX_BACKOFF.min(2 * self.backoff) };
+        if is_done {
+            let after_bytes = tree.disk_space();
+            tracing::info!(
+                before_bytes = all.bytes,
+                after_bytes,
+                "reclaimed the space of deleted keys"
+            );
+        }
+        Ok(is_done)
+    }
+
+    /// Runs a compaction, and returns whether it finished.
+    fn attempt(
+        &self,
+        kind: Kind,
+        room: Room,
+        should_cancel: impl Fn() -> bool + 'static,
+        compact: impl FnOnce() -> lsm_tree::Result<()>,
+    ) -> ::fjall::Result<bool> {
+        let shared = &self.shared;
+        let watched = Arc::clone(shared);
+        let should_cancel = move || should_cancel() || watched.room().free < room.margin() / 2;
+        let Outcome::Abandoned(error) = cancel::unless(shared, should_cancel, compact)? else {
+            return Ok(true);
+        };
+        if kind == Kind::Merge && !is_environmental(&error) {
+            // Writes cannot continue without merges. The next start verifies and mends the tables.
+            return Err(error);
+        }
+        if !shared.control.is_stopped() {
+            tracing::warn!(?kind, %error, "a compaction was abandoned, and has dropped nothing");
+            drop(read_failed(shared, (Unbounded, Unbounded), error));
+        }
+        shared.control.sleep(RETRY_INTERVAL);
+        Ok(false)
+    }
+
+    fn min_garbage_bytes(&self) -> u64 {
+        self.shared.options.memtable_bytes / 4
+    }
+}
+
+#[cfg(test)]
+mod tests;
