@@ -248,7 +248,7 @@ async fn check_balancing_needs_version_6(cluster: &Cluster) {
     let refused = admin.change_balance(change, false).await.unwrap_err();
     assert!(refused.to_string().contains("kvctl upgrade finish"), "{refused}");
 
-    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 6);
+    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 7);
     assert_eq!(mode().await, v1::BalanceMode::Shards);
     admin.change_balance(change, false).await.unwrap();
     assert_eq!(mode().await, v1::BalanceMode::Load);

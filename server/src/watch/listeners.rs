@@ -15,7 +15,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use super::cursor::Filter;
-use crate::history::HistoryRead;
+use crate::history::{HistoryRead, HistorySummary};
 
 /// Tells a part's task that it has work.
 #[derive(Default)]
@@ -96,6 +96,17 @@ impl Listeners {
     pub(super) fn quiet_until(&self, slot: usize) -> Revision {
         let Interest { quiet_until, state, .. } = self.all[slot];
         if state == State::CaughtUp { quiet_until.max(self.through) } else { quiet_until }
+    }
+
+    /// The revision up to which no reader needs the history.
+    pub(super) fn unneeded_through(&self, history: &HistorySummary) -> Revision {
+        // The absent reader of all keys may be a backup logger, whose log would get a gap.
+        if history.records_all_keys && !self.prefix_lengths.contains_key(&0) {
+            return Revision(0);
+        }
+        // A broadcast reads for the muted listeners, and a cursor below `trimmed` is lost already.
+        let cursors = self.by_filter.iter().map(|(_, _, slot)| self.quiet_until(*slot));
+        cursors.filter(|cursor| *cursor >= history.head.trimmed).min().unwrap_or(Revision(u64::MAX))
     }
 
     pub(super) fn wake(&mut self, slot: usize) {
