@@ -11,13 +11,15 @@
 //! Callers of the group decide which operations add data.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_peers::Links;
+use annulus_proto::v1;
 use annulus_types::NodeId;
 use annulus_wal::Wal;
 
 use crate::group::Group;
+use crate::host::Host;
 use crate::host::options::Options;
 use crate::replica::disk_space::{DiskSpace, NodeDiskSpace};
 
@@ -27,12 +29,26 @@ pub(crate) struct DiskLimits {
     pub(super) wal: Wal,
     pub(super) links: Arc<Links>,
     pub(super) disk_space: NodeDiskSpace,
+    /// The disk reserve, or 0 if it is unknown.
+    pub(super) reserve_bytes: AtomicU64,
+}
+
+impl Host {
+    /// The disk space that `node` last reported, as in [`Links::space`].
+    #[must_use]
+    pub fn space_of(&self, node: NodeId) -> Option<v1::NodeSpace> {
+        self.links.space(node)
+    }
 }
 
 impl DiskLimits {
     pub(super) fn set_disk_space(&self, space: DiskSpace) {
         self.disk_space.set(space);
         self.options.own.set_short_of_disk(space <= DiskSpace::Reserve);
+    }
+
+    pub(super) fn set_reserve_bytes(&self, bytes: u64) {
+        self.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
     pub(super) fn is_short_of_disk(&self) -> bool {
@@ -42,7 +58,17 @@ impl DiskLimits {
     /// The current size limit of the log, in bytes.
     pub(super) fn log_budget(&self) -> u64 {
         let budget = self.options.log_budget;
-        if self.disk_space.is_at_most(DiskSpace::Little) { budget / 4 } else { budget }
+        if !self.disk_space.is_at_most(DiskSpace::Little) {
+            return budget;
+        }
+        let reserve = self.reserve_bytes.load(Ordering::Relaxed);
+        if reserve == 0 || !self.purges_log() {
+            return budget / 4;
+        }
+        // Deletions are still accepted and make the log grow, so it must fit in what is left of the reserve.
+        let room =
+            if self.disk_space.is_at_most(DiskSpace::None) { reserve / 64 } else { reserve / 4 };
+        room.min(budget / 4)
     }
 
     pub(super) fn purges_log(&self) -> bool {
