@@ -8,6 +8,7 @@
 //! None starts unless its output fits on the disk, and each is abandoned if the space runs out after all (`cancel`).
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,7 +29,7 @@ use super::writer::Shared;
 use super::{is_environmental, layout, read_failed, sweep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause after an abandoned compaction, and between attempts to restore the stored strategy.
+/// The pause after an abandoned merge, and between attempts to restore the stored strategy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a survey is this many times its duration, within the limits below.
 const SURVEY_PAUSE_FACTOR: u64 = 30;
@@ -36,8 +37,12 @@ const MIN_SURVEY_PAUSE_US: u64 = 500_000;
 const MAX_SURVEY_PAUSE_US: u64 = 10_000_000;
 /// One merge in this many serves the top levels, so that a deep level far above its target cannot stall the writes.
 const TOP_TURN: u64 = 4;
-/// Sweeps and early flushes add runs to level 0 only up to this number.
-const MAX_RUNS: usize = 16;
+/// The runs in level 0 up to which a sweep may add one. Writes stall at 24.
+const MAX_RUNS: usize = 20;
+/// The limit for early flushes, and for sweeps while merges are deferred. A node with many more pauses its log.
+const MAX_OPTIONAL_RUNS: usize = 12;
+/// The limit for a sweep that expects to copy nothing. fjall blocks writers at 30.
+const MAX_RUNS_WITHOUT_COPY: usize = 27;
 /// The runs of a deferred level 0 are merged with each other at this number.
 const COLLAPSED_RUNS: usize = 8;
 /// An engine is quiet if it gets less than a memtable of writes in this time plus the duration of a rewrite.
@@ -76,8 +81,8 @@ pub(super) struct Compactor {
     victims: VecDeque<TableId>,
     /// Whether the victims were chosen for a full disk.
     was_full: bool,
-    /// The sweeps that may run before the next merge.
-    sweep_turns: usize,
+    /// Whether the last compaction was a merge.
+    has_merged: bool,
     merges: u64,
     next_quiet_us: u64,
     backoff: u64,
@@ -97,7 +102,7 @@ impl Compactor {
             hidden: (0, None),
             victims: VecDeque::new(),
             was_full: false,
-            sweep_turns: 0,
+            has_merged: false,
             merges: 0,
             next_quiet_us: now_us
                 + MIN_QUIET_US
@@ -151,8 +156,11 @@ impl Compactor {
         if self.clock.monotonic_us() >= self.next_survey_us {
             self.update_survey(room)?;
         }
-        let has_worked = (self.sweep_turns > 0 && self.sweep(room)?)
+        let is_sweeps_turn = std::mem::take(&mut self.has_merged)
+            || shared.throttle.runs() < levels::threshold(room).into();
+        let has_worked = (is_sweeps_turn && self.sweep(room)?)
             || self.merge(room)?
+            || self.collapse(room)?
             || self.sweep(room)?
             || self.rewrite_if_quiet(room)?;
         if has_worked || self.has_replaced {
@@ -164,17 +172,14 @@ impl Compactor {
     fn merge(&mut self, room: Room) -> ::fjall::Result<bool> {
         let shared = Arc::clone(&self.shared);
         let tree = &shared.keyspace.tree;
-        let choose =
-            |is_top_only| levels::next(tree, shared.options.table_bytes(), room, is_top_only);
-        let next = match self.merges.is_multiple_of(TOP_TURN).then(|| choose(true)) {
-            Some(merge @ Next::Merge { .. }) => merge,
-            _ => choose(false),
-        };
+        let prefers_top = self.merges.is_multiple_of(TOP_TURN);
+        let next =
+            levels::next(tree, &self.survey, shared.options.table_bytes(), room, prefers_top);
         let is_due = !matches!(next, Next::Idle);
         let mut is_done = false;
-        if let Next::Merge { strategy, inputs } = next {
+        if let Next::Merge(strategy) = next {
             self.merges += 1;
-            self.sweep_turns = inputs;
+            self.has_merged = true;
             let merge = || tree.compact(Arc::new(strategy), shared.gc_watermark());
             is_done = self.attempt(Kind::Merge, room, || false, merge)?;
         }
@@ -187,15 +192,28 @@ impl Compactor {
             tracing::warn!(free_bytes = room.free, "a compaction is waiting for disk space");
         }
         shared.throttle.note_waiting();
-        if tree.l0_run_count() < COLLAPSED_RUNS || !room.fits(bytes_of(Tables::of(tree).level(0))) {
+        Ok(false)
+    }
+
+    /// Merges the runs of level 0 with each other, to keep deletes flowing or to free their dead rows on a full disk.
+    fn collapse(&mut self, room: Room) -> ::fjall::Result<bool> {
+        let shared = &self.shared;
+        let tree = &shared.keyspace.tree;
+        let runs = tree.l0_run_count();
+        let level_0 = self.survey.estimate(Tables::of(tree).level(0));
+        let is_crowded =
+            runs >= COLLAPSED_RUNS && shared.status.is_deferred.load(Ordering::Relaxed);
+        let is_wasteful = runs > 1
+            && room.is_full()
+            && level_0.dead >= self.min_garbage_bytes().max(level_0.bytes / 4);
+        if !(is_crowded || is_wasteful) || !room.fits(level_0.live()) {
             return Ok(false);
         }
-        // This keeps deletes flowing. The output becomes the newest run, so no flush may overtake it.
+        let watermark = shared.oldest_snapshot();
+        // The output becomes the newest run, so no flush may overtake it.
         let collapse = || {
             let _no_flush = tree.get_flush_lock();
-            shared
-                .throttle
-                .unthrottled(|| tree.compact(Arc::new(PullDown(0, 0)), shared.gc_watermark()))
+            shared.throttle.unthrottled(|| tree.compact(Arc::new(PullDown(0, 0)), watermark))
         };
         self.attempt(Kind::Merge, room, || false, collapse)
     }
@@ -224,7 +242,7 @@ impl Compactor {
             *shared.status.dead_bytes.lock() =
                 Some(self.survey.estimate(tables.all()).dead + self.hidden.0);
         }
-        if self.victims.is_empty() || self.was_full != room.is_full() {
+        if self.victims.is_empty() || self.was_full || room.is_full() {
             self.victims = self.survey.victims(&tables, shared.options.table_bytes(), room);
             self.was_full = room.is_full();
         }
@@ -243,7 +261,7 @@ impl Compactor {
     fn flush_hidden(&mut self, room: Room) -> ::fjall::Result<()> {
         let tree = &self.shared.keyspace.tree;
         if self.hidden.0 >= self.min_garbage_bytes()
-            && tree.l0_run_count() < MAX_RUNS
+            && tree.l0_run_count() < MAX_OPTIONAL_RUNS
             && room.fits(tree.active_memtable().size())
         {
             self.hidden = (0, None);
@@ -255,10 +273,13 @@ impl Compactor {
     fn sweep(&mut self, room: Room) -> ::fjall::Result<bool> {
         let shared = Arc::clone(&self.shared);
         let is_deferred = shared.status.is_deferred.load(Ordering::Relaxed);
+        let runs = shared.keyspace.tree.l0_run_count();
         // The copies must not make level 0 too large to merge.
-        let max_runs =
-            if room.is_short() && !is_deferred { levels::SHORT_THRESHOLD.into() } else { MAX_RUNS };
-        let may_copy = shared.keyspace.tree.l0_run_count() < max_runs;
+        let max_runs = match (is_deferred, room.is_short()) {
+            (true, _) => MAX_OPTIONAL_RUNS,
+            (false, true) => levels::threshold(room).into(),
+            (false, false) => MAX_RUNS,
+        };
         while let Some(id) = self.victims.pop_front() {
             let tables = Tables::of(&shared.keyspace.tree);
             let Some(victim) = tables.all().find(|table| table.id() == id) else { continue };
@@ -266,14 +287,18 @@ impl Compactor {
             else {
                 continue;
             };
-            if !room.fits(2 * swept.live()) || (is_deferred && swept.dead < swept.live()) {
+            // The draft and the final copy may exist together.
+            let mut needed_bytes = 2 * swept.live();
+            if is_deferred && swept.dead < swept.live() {
+                needed_bytes += bytes_of(tables.level(0));
+            }
+            if !room.fits(needed_bytes) {
                 continue;
             }
-            if !may_copy && (swept.live() > 0 || shared.throttle.is_stalling()) {
+            if runs >= if swept.live() > 0 { max_runs } else { MAX_RUNS_WITHOUT_COPY } {
                 self.victims.push_front(id);
                 break;
             }
-            self.sweep_turns = self.sweep_turns.saturating_sub(1);
             let control = Arc::clone(&shared.control);
             let sweep = || sweep::sweep(&shared, keys(victim), &mut |_| {});
             return self.attempt(Kind::Sweep, room, move || control.is_stopped(), sweep);
@@ -308,8 +333,7 @@ impl Compactor {
             }
             return Ok(false);
         }
-        // The memtable's tombstones go too. The flush drops overwritten rows only below the readers' snapshot.
-        shared.release_replaced()?;
+        // The memtable's tombstones go too.
         flush_in_steps(&shared)?;
         // Let fjall try its strategy after that flush. One of its workers busy-waits while the rewrite blocks another.
         shared.control.sleep(POLL_INTERVAL);
@@ -320,7 +344,7 @@ impl Compactor {
                 || watched.room().free < room.reserve
         };
         let table_bytes = levels::table_bytes(all.live(), shared.options.table_bytes(), room);
-        let rewrite = || tree.major_compact(table_bytes, shared.gc_watermark());
+        let rewrite = || tree.major_compact(table_bytes, shared.oldest_snapshot());
         let is_done = self.attempt(Kind::Rewrite, room, should_cancel, rewrite)?;
         self.backoff = if is_done { 1 } else { MAX_BACKOFF.min(2 * self.backoff) };
         if is_done {
@@ -348,7 +372,7 @@ impl Compactor {
         let Outcome::Abandoned(error) = cancel::unless(shared, should_cancel, compact)? else {
             return Ok(true);
         };
-        if kind == Kind::Merge && !is_environmental(&error) {
+        if kind == Kind::Merge && !is_temporary(&error) {
             // Writes cannot continue without merges. The next start verifies and mends the tables.
             return Err(error);
         }
@@ -356,13 +380,22 @@ impl Compactor {
             tracing::warn!(?kind, %error, "a compaction was abandoned, and has dropped nothing");
             drop(read_failed(shared, (Unbounded, Unbounded), error));
         }
-        shared.control.sleep(RETRY_INTERVAL);
+        if kind == Kind::Merge {
+            shared.control.sleep(RETRY_INTERVAL);
+        }
         Ok(false)
     }
 
     fn min_garbage_bytes(&self) -> u64 {
         self.shared.options.memtable_bytes / 4
     }
+}
+
+/// Whether a compaction was cancelled, or lacked space or another resource that may come back by itself.
+fn is_temporary(error: &::fjall::Error) -> bool {
+    let ::fjall::Error::Storage(lsm_tree::Error::Io(cause)) = error else { return false };
+    is_environmental(error)
+        && !matches!(cause.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
 }
 
 #[cfg(test)]

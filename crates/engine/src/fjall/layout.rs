@@ -25,7 +25,7 @@ use annulus_runtime::{Disk as _, RealDisk};
 use lsm_tree::compaction::CompactionStrategy as _;
 use lsm_tree::{AbstractTree as _, Config, Guard as _, SeqNo, SequenceNumberCounter};
 
-use super::{FjallOptions, levels};
+use super::{FjallOptions, damage, levels};
 
 /// Only level 0 is uncompressed, so that no merge writes more than it reads.
 const COMPRESSION: [CompressionType; 2] = [CompressionType::None, CompressionType::Lz4];
@@ -66,7 +66,15 @@ pub(super) fn create_options(memtable_bytes: u64) -> KeyspaceCreateOptions {
 
 /// Gives an existing database the options of a new one. The caller holds its lock.
 pub(super) fn park_stored(dir: &Path, options: FjallOptions) -> lsm_tree::Result<()> {
-    update_stored(dir, options.memtable_bytes, &parked())
+    let park = || update_stored(dir, options.memtable_bytes, &parked());
+    match park() {
+        // An earlier release may have filled the disk with a merge, and fjall would start it again.
+        Err(lsm_tree::Error::Io(error)) if error.kind() == std::io::ErrorKind::StorageFull => {
+            drop(damage::open_tree(dir)?);
+            park()
+        }
+        parked => parked,
+    }
 }
 
 /// Stores the strategy of earlier releases. An open database neither reads nor writes its options again.

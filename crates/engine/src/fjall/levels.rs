@@ -8,14 +8,15 @@
 //! cubic time in their tables.
 
 use lsm_tree::compaction::{Choice, CompactionStrategy as _, Leveled};
-use lsm_tree::{AbstractTree as _, AnyTree};
+use lsm_tree::{AbstractTree as _, AnyTree, Table};
 
+use super::garbage::Survey;
 use super::room::Room;
-use super::tables::{LAST_LEVEL, Tables, bytes_of};
+use super::tables::{LAST_LEVEL, Tables};
 
 /// Level 0 is merged once it has this many tables, and the next level holds as many.
 pub(super) const THRESHOLD: u8 = 8;
-pub(super) const SHORT_THRESHOLD: u8 = 3;
+const SHORT_THRESHOLD: u8 = 3;
 /// A level is added beyond this ratio between two levels.
 const MAX_RATIO: f32 = 16.0;
 /// The ratio for a level that must never count as too large.
@@ -31,10 +32,11 @@ pub(super) enum Next {
     Idle,
     /// Level 0 is due, but no merge fits in the free space.
     Deferred,
-    Merge {
-        strategy: Leveled,
-        inputs: usize,
-    },
+    Merge(Leveled),
+}
+
+pub(super) fn threshold(room: Room) -> u8 {
+    if room.is_short() { SHORT_THRESHOLD } else { THRESHOLD }
 }
 
 /// The size of new tables for a last level of `last_bytes`.
@@ -44,25 +46,41 @@ pub(super) fn table_bytes(last_bytes: u64, usual_bytes: u64, room: Room) -> u64 
     grown.min(room.reserve.max(room.free / 2) / MERGED_TABLES).max(1)
 }
 
-/// With `is_top_only`, the levels below the first two wait, however large they are.
-pub(super) fn next(tree: &AnyTree, usual_bytes: u64, room: Room, is_top_only: bool) -> Next {
+/// With `prefers_top`, the first two levels have their turn before deeper ones, however large those are.
+pub(super) fn next(
+    tree: &AnyTree,
+    survey: &Survey,
+    usual_bytes: u64,
+    room: Room,
+    prefers_top: bool,
+) -> Next {
     let tables = Tables::of(tree);
     let version = tree.current_version();
     let sizes: Vec<u64> = version.iter_levels().map(|level| level.size()).collect();
-    let threshold = if room.is_short() { SHORT_THRESHOLD } else { THRESHOLD };
+    let threshold = threshold(room);
     let is_level_0_due = tables.level(0).count() >= threshold.into();
     let mut table_bytes = table_bytes(sizes[LAST_LEVEL], usual_bytes, room);
+    let fits = |strategy: &Leveled| match strategy.choose(
+        &version,
+        tree.tree_config(),
+        &Default::default(),
+    ) {
+        Choice::Merge(input) => {
+            let is_input = |table: &&Table| input.table_ids.contains(&table.id());
+            let merged = survey.estimate(tables.all().filter(is_input));
+            // A merge drops only the rows that its own input hides.
+            let has_newest = tables.level(0).any(|table| is_input(&table));
+            room.fits(if has_newest { merged.live() } else { merged.bytes })
+        }
+        Choice::Move(_) => room.fits(0),
+        Choice::Drop(_) | Choice::DoNothing => false,
+    };
     loop {
-        let strategy = strategy(&sizes, threshold, table_bytes, is_top_only);
-        match strategy.choose(&version, tree.tree_config(), &Default::default()) {
-            Choice::Merge(input) => {
-                let ids = input.table_ids;
-                if room.fits(bytes_of(tables.all().filter(|table| ids.contains(&table.id())))) {
-                    return Next::Merge { strategy, inputs: ids.len() };
-                }
+        for is_top_only in [prefers_top, !prefers_top] {
+            let strategy = strategy(&sizes, threshold, table_bytes, is_top_only);
+            if fits(&strategy) {
+                return Next::Merge(strategy);
             }
-            Choice::Move(_) if room.fits(0) => return Next::Merge { strategy, inputs: 1 },
-            _ => {}
         }
         if !is_level_0_due {
             return Next::Idle;

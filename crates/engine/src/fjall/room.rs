@@ -38,9 +38,9 @@ impl Room {
         self.free < self.reserve + self.reserve / 4
     }
 
-    /// The space that a compaction leaves to the log and to flushes.
+    /// The space that a compaction leaves to the log, to flushes and to its own manifest.
     pub(super) fn margin(self) -> u64 {
-        (self.reserve / 4).min(self.free / 3)
+        (self.free / 3).clamp(self.reserve / 128, self.reserve / 4)
     }
 
     /// Whether a copy of that much input fits.

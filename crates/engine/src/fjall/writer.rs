@@ -171,17 +171,22 @@ impl Shared {
         snapshot
     }
 
+    /// Like [`Self::gc_watermark`], which advances only with a flush.
+    pub(super) fn oldest_snapshot(&self) -> u64 {
+        self.snapshots.lock().iter().find_map(Weak::upgrade).map_or(0, |snapshot| snapshot.seqno())
+    }
+
     /// Deletes the files of replaced tables, which fjall would do only at its next flush. Returns false if a reader
     /// still needs an earlier version of the tree.
     pub(super) fn release_replaced(&self) -> ::fjall::Result<bool> {
-        let oldest = {
+        {
             let mut snapshots = self.snapshots.lock();
             // The new snapshot has the same rows, and reads them from the new tables.
             let next = self.snapshot(&mut snapshots);
             let previous = mem::replace(&mut self.latest.write().tree, next);
             drop(previous);
-            snapshots.iter().find_map(Weak::upgrade).map_or(0, |snapshot| snapshot.seqno())
-        };
+        }
+        let oldest = self.oldest_snapshot();
         self.shrinker.during(&self.dir, &self.keyspace, || {
             let mut versions = self.keyspace.tree.get_version_history_lock();
             // The last reference to a table unlinks its file, which should not happen under the readers' lock.

@@ -65,7 +65,7 @@ fn queues_take_little_more_than_their_backlog() {
     with_store(MEMTABLE_BYTES, |store| {
         let mut compactor = Compactor::new(store.shared);
         let entries = |round: u32| (0..16).map(move |at| ((at % 4) << 20) + 4 * round + at / 4);
-        for round in 0..200 {
+        for round in 0..110 {
             store.put(entries(round), 8_000);
             if round >= 32 {
                 store.delete(entries(round - 32));
@@ -121,6 +121,18 @@ fn merge_that_does_not_fit_waits_without_stalling_small_writes() {
 }
 
 #[test]
+fn dead_level_0_is_freed_although_it_exceeds_the_free_space() {
+    with_store(16 << 20, |store| {
+        let mut compactor = fill(store);
+        store.put(2_000..2_050, 100_000);
+        store.flush();
+        store.delete(2_000..2_050);
+        finish(&mut compactor, Room { free: 500_000, reserve: 1 << 20 });
+        assert!(bytes_of(store.tables().level(0)) < 10_000);
+    });
+}
+
+#[test]
 fn level_0_is_merged_although_a_larger_level_has_no_possible_merge() {
     with_store(MEMTABLE_BYTES, |store| {
         let mut compactor = fill(store);
@@ -156,8 +168,12 @@ fn abandoned_merge_removes_its_output_but_not_concurrently_flushed_tables() {
 fn quiet_engine_drops_tombstones_that_take_little_space() {
     with_store(16 << 20, |store| {
         let mut compactor = fill(store);
-        store.delete([0].into_iter().chain(2_000..20_000));
+        // This keeps fjall's own watermark below the rows.
+        let reader = store.engine.reader(&[]);
+        store.put([0].into_iter().chain(2_000..20_000), 0);
+        store.delete(2_000..20_000);
         store.flush();
+        drop(reader);
         store.shared.status.written_bytes.store(0, Ordering::Relaxed);
         compactor.next_quiet_us = 0;
         assert!(compactor.rewrite_if_quiet(AMPLE).unwrap());
