@@ -35,14 +35,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SURVEY_PAUSE_FACTOR: u64 = 30;
 const MIN_SURVEY_PAUSE_US: u64 = 500_000;
 const MAX_SURVEY_PAUSE_US: u64 = 10_000_000;
+/// The pause ends after this many merges, so that garbage is bounded at any rate of writes.
+const MERGES_PER_SURVEY: u64 = 8;
+const MAX_SWEEP_CREDIT_US: u64 = 1_000_000;
 /// One merge in this many serves the top levels, so that a deep level far above its target cannot stall the writes.
 const TOP_TURN: u64 = 4;
-/// The runs in level 0 up to which a sweep may add one. Writes stall at 24.
-const MAX_RUNS: usize = 20;
-/// The limit for early flushes, and for sweeps while merges are deferred. A node with many more pauses its log.
+/// Early flushes and sweeps add runs to level 0 up to this number, which leaves merges throttled.
 const MAX_OPTIONAL_RUNS: usize = 12;
-/// The limit for a sweep that expects to copy nothing. fjall blocks writers at 30.
-const MAX_RUNS_WITHOUT_COPY: usize = 27;
+/// The limit for a sweep that expects to copy nothing, or that writes would starve. fjall blocks writers at 30.
+const MAX_RUNS: usize = 27;
 /// The runs of a deferred level 0 are merged with each other at this number.
 const COLLAPSED_RUNS: usize = 8;
 /// An engine is quiet if it gets less than a memtable of writes in this time plus the duration of a rewrite.
@@ -81,8 +82,8 @@ pub(super) struct Compactor {
     victims: VecDeque<TableId>,
     /// Whether the victims were chosen for a full disk.
     was_full: bool,
-    /// Whether the last compaction was a merge.
-    has_merged: bool,
+    /// The time for which sweeps come before merges. Each merge earns them its own duration.
+    sweep_credit_us: u64,
     merges: u64,
     next_quiet_us: u64,
     backoff: u64,
@@ -102,7 +103,7 @@ impl Compactor {
             hidden: (0, None),
             victims: VecDeque::new(),
             was_full: false,
-            has_merged: false,
+            sweep_credit_us: 0,
             merges: 0,
             next_quiet_us: now_us
                 + MIN_QUIET_US
@@ -156,8 +157,8 @@ impl Compactor {
         if self.clock.monotonic_us() >= self.next_survey_us {
             self.update_survey(room)?;
         }
-        let is_sweeps_turn = std::mem::take(&mut self.has_merged)
-            || shared.throttle.runs() < levels::threshold(room).into();
+        let is_sweeps_turn =
+            self.sweep_credit_us > 0 || shared.throttle.runs() < levels::threshold(room).into();
         let has_worked = (is_sweeps_turn && self.sweep(room)?)
             || self.merge(room)?
             || self.collapse(room)?
@@ -179,9 +180,15 @@ impl Compactor {
         let mut is_done = false;
         if let Next::Merge(strategy) = next {
             self.merges += 1;
-            self.has_merged = true;
+            if self.merges.is_multiple_of(MERGES_PER_SURVEY) {
+                self.next_survey_us = 0;
+            }
+            let started_us = self.clock.monotonic_us();
             let merge = || tree.compact(Arc::new(strategy), shared.gc_watermark());
             is_done = self.attempt(Kind::Merge, room, || false, merge)?;
+            let merge_us = self.clock.monotonic_us() - started_us;
+            self.sweep_credit_us =
+                (self.sweep_credit_us + merge_us).min(MAX_SWEEP_CREDIT_US.max(merge_us));
         }
         let is_deferred = is_due && !is_done;
         let was_deferred = shared.status.is_deferred.swap(is_deferred, Ordering::Relaxed);
@@ -276,9 +283,9 @@ impl Compactor {
         let runs = shared.keyspace.tree.l0_run_count();
         // The copies must not make level 0 too large to merge.
         let max_runs = match (is_deferred, room.is_short()) {
-            (true, _) => MAX_OPTIONAL_RUNS,
             (false, true) => levels::threshold(room).into(),
-            (false, false) => MAX_RUNS,
+            (false, false) if shared.throttle.is_behind() => MAX_RUNS,
+            _ => MAX_OPTIONAL_RUNS,
         };
         while let Some(id) = self.victims.pop_front() {
             let tables = Tables::of(&shared.keyspace.tree);
@@ -295,13 +302,17 @@ impl Compactor {
             if !room.fits(needed_bytes) {
                 continue;
             }
-            if runs >= if swept.live() > 0 { max_runs } else { MAX_RUNS_WITHOUT_COPY } {
+            if runs >= if swept.live() > 0 { max_runs } else { MAX_RUNS } {
                 self.victims.push_front(id);
                 break;
             }
             let control = Arc::clone(&shared.control);
             let sweep = || sweep::sweep(&shared, keys(victim), &mut |_| {});
-            return self.attempt(Kind::Sweep, room, move || control.is_stopped(), sweep);
+            let started_us = self.clock.monotonic_us();
+            let is_done = self.attempt(Kind::Sweep, room, move || control.is_stopped(), sweep)?;
+            self.sweep_credit_us =
+                self.sweep_credit_us.saturating_sub(self.clock.monotonic_us() - started_us);
+            return Ok(is_done);
         }
         Ok(false)
     }
