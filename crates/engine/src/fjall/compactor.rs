@@ -37,11 +37,14 @@ const MIN_SURVEY_PAUSE_US: u64 = 500_000;
 const MAX_SURVEY_PAUSE_US: u64 = 10_000_000;
 /// The pause ends after this many merges, so that garbage is bounded at any rate of writes.
 const MERGES_PER_SURVEY: u64 = 8;
+/// Bounds the time for which sweeps can hold up a merge that the writer waits for.
 const MAX_SWEEP_CREDIT_US: u64 = 1_000_000;
 /// One merge in this many serves the top levels, so that a deep level far above its target cannot stall the writes.
 const TOP_TURN: u64 = 4;
-/// Early flushes and sweeps add runs to level 0 up to this number, which leaves merges throttled.
+/// Sweeps add runs to level 0 up to this number, which leaves merges throttled.
 const MAX_OPTIONAL_RUNS: usize = 12;
+/// The limit for early flushes is higher, so that deletes reach the tables while merges are deferred.
+const MAX_FLUSHED_RUNS: usize = 19;
 /// The limit for a sweep that expects to copy nothing, or that writes would starve. fjall blocks writers at 30.
 const MAX_RUNS: usize = 27;
 /// The runs of a deferred level 0 are merged with each other at this number.
@@ -184,11 +187,10 @@ impl Compactor {
                 self.next_survey_us = 0;
             }
             let started_us = self.clock.monotonic_us();
-            let merge = || tree.compact(Arc::new(strategy), shared.gc_watermark());
+            let merge = || tree.compact(Arc::new(strategy), shared.oldest_snapshot());
             is_done = self.attempt(Kind::Merge, room, || false, merge)?;
             let merge_us = self.clock.monotonic_us() - started_us;
-            self.sweep_credit_us =
-                (self.sweep_credit_us + merge_us).min(MAX_SWEEP_CREDIT_US.max(merge_us));
+            self.sweep_credit_us = (self.sweep_credit_us + merge_us).min(MAX_SWEEP_CREDIT_US);
         }
         let is_deferred = is_due && !is_done;
         let was_deferred = shared.status.is_deferred.swap(is_deferred, Ordering::Relaxed);
@@ -212,8 +214,8 @@ impl Compactor {
             runs >= COLLAPSED_RUNS && shared.status.is_deferred.load(Ordering::Relaxed);
         let is_wasteful = runs > 1
             && room.is_full()
-            && level_0.dead >= self.min_garbage_bytes().max(level_0.bytes / 4);
-        if !(is_crowded || is_wasteful) || !room.fits(level_0.live()) {
+            && level_0.bytes - level_0.merged() >= self.min_garbage_bytes().max(level_0.bytes / 4);
+        if !(is_crowded || is_wasteful) || !room.fits(level_0.merged()) {
             return Ok(false);
         }
         let watermark = shared.oldest_snapshot();
@@ -268,7 +270,7 @@ impl Compactor {
     fn flush_hidden(&mut self, room: Room) -> ::fjall::Result<()> {
         let tree = &self.shared.keyspace.tree;
         if self.hidden.0 >= self.min_garbage_bytes()
-            && tree.l0_run_count() < MAX_OPTIONAL_RUNS
+            && tree.l0_run_count() < MAX_FLUSHED_RUNS
             && room.fits(tree.active_memtable().size())
         {
             self.hidden = (0, None);

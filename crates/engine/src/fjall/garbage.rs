@@ -25,6 +25,8 @@ enum Fate {
     Live,
     /// A tombstone that hides a row.
     Tombstone,
+    /// A tombstone that hides nothing.
+    Orphaned,
     Overwritten,
     Deleted,
 }
@@ -35,9 +37,16 @@ pub(super) struct Estimate {
     pub(super) dead: u64,
     /// The part of `dead` that was deleted rather than overwritten.
     pub(super) deleted: u64,
+    /// The part of `deleted` that consists of tombstones which hide nothing.
+    orphaned: u64,
 }
 
 impl Estimate {
+    /// The output of a merge with all newer tables. Above the last level, a merge keeps every tombstone.
+    pub(super) fn merged(self) -> u64 {
+        self.live() + self.orphaned
+    }
+
     pub(super) fn live(self) -> u64 {
         self.bytes - self.dead
     }
@@ -76,7 +85,7 @@ impl Survey {
                     } else if *fate == Fate::Tombstone
                         && newest(&tables.runs[depth + 1..], key, |_| true)?.is_none()
                     {
-                        *fate = Fate::Deleted;
+                        *fate = Fate::Orphaned;
                     }
                 }
                 self.samples.insert(table.id(), samples);
@@ -91,8 +100,10 @@ impl Survey {
     pub(super) fn estimate<'a>(&self, tables: impl IntoIterator<Item = &'a Table>) -> Estimate {
         let mut sum = Estimate::default();
         for table in tables {
-            let deleted = self.bytes_where(table, |_, fate| fate == Fate::Deleted);
+            let orphaned = self.bytes_where(table, |_, fate| fate == Fate::Orphaned);
+            let deleted = orphaned + self.bytes_where(table, |_, fate| fate == Fate::Deleted);
             sum.bytes += bytes_of([table]);
+            sum.orphaned += orphaned;
             sum.deleted += deleted;
             sum.dead += deleted + self.bytes_where(table, |_, fate| fate == Fate::Overwritten);
         }

@@ -67,10 +67,10 @@ pub(super) fn next(
     ) {
         Choice::Merge(input) => {
             let is_input = |table: &&Table| input.table_ids.contains(&table.id());
-            let merged = survey.estimate(tables.all().filter(is_input));
+            let estimate = survey.estimate(tables.all().filter(is_input));
             // A merge drops only the rows that its own input hides.
             let has_newest = tables.level(0).any(|table| is_input(&table));
-            room.fits(if has_newest { merged.live() } else { merged.bytes })
+            room.fits(if has_newest { estimate.merged() } else { estimate.bytes })
         }
         Choice::Move(_) => room.fits(0),
         Choice::Drop(_) | Choice::DoNothing => false,

@@ -57,6 +57,11 @@ fn estimate_depends_on_dead_bytes_and_not_on_the_number_of_keys() {
         check(store, 30, 30);
         store.put(50..70, 0);
         check(store, 50, 30);
+        store.delete(10_000..20_000);
+        store.flush();
+        survey.update(&store.tables()).unwrap();
+        let newest = survey.estimate(store.tables().level(0).take(1));
+        assert!(newest.live() < newest.bytes / 8 && newest.merged() == newest.bytes, "{newest:?}");
     });
 }
 
