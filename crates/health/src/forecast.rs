@@ -129,7 +129,8 @@ pub fn forecast_disk(history: &v1::SizeHistory, disk: &DiskUse, now_ms: u64) -> 
     let measurable = samples.iter().filter(|sample| held(sample) >= MIN_MEASURABLE_BYTES);
     let cost = median(measurable.map(|sample| sample.stored_bytes as f64 / held(sample) as f64));
     let cost = cost.unwrap_or(1.0);
-    let used_bytes = ((disk.live_bytes + disk.history_bytes) as f64 * cost) as u64;
+    // The history counts at its own size, because samples of older releases include it in the cost.
+    let used_bytes = (disk.live_bytes as f64 * cost) as u64 + disk.history_bytes;
     v1::DiskForecast {
         missing_hours: 0,
         history_hours,

@@ -100,13 +100,15 @@ impl Listeners {
 
     /// The revision up to which no reader needs the history.
     pub(super) fn unneeded_through(&self, history: &HistorySummary) -> Revision {
-        // The absent reader of all keys may be a backup logger, whose log would get a gap.
-        if history.records_all_keys && !self.prefix_lengths.contains_key(&0) {
+        // A reader of all keys may be a backup logger, which resumes from its last stored step and not from its cursor.
+        if history.records_all_keys {
             return Revision(0);
         }
-        // A broadcast reads for the muted listeners, and a cursor below `trimmed` is lost already.
+        // A broadcast reads for the muted listeners.
         let cursors = self.by_filter.iter().map(|(_, _, slot)| self.quiet_until(*slot));
-        cursors.filter(|cursor| *cursor >= history.head.trimmed).min().unwrap_or(Revision(u64::MAX))
+        // A cursor below `trimmed` is lost already, but a listener is at 0 until its first read.
+        let is_valid = |cursor: &Revision| cursor.0 == 0 || *cursor >= history.head.trimmed;
+        cursors.filter(is_valid).min().unwrap_or(Revision(u64::MAX))
     }
 
     pub(super) fn wake(&mut self, slot: usize) {

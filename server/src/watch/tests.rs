@@ -148,18 +148,20 @@ fn history_is_needed_from_the_slowest_cursor_that_can_still_read_it() {
     let mut listeners = Listeners::default();
     let mut history = HistorySummary::default();
     assert_eq!(listeners.unneeded_through(&history).0, u64::MAX);
-    for (watched, cursor) in [("a", 2), ("b", 5), ("", 9)] {
+    for (watched, cursor) in [("a", 2), ("b", 5), ("c", 9)] {
         let slot = listeners.insert(Interest::new(&prefix(watched), &Arc::default(), 0));
         listeners.reached(slot, Revision(cursor));
     }
-    history.records_all_keys = true;
     assert_eq!(listeners.unneeded_through(&history).0, 2);
     history.head.trimmed = Revision(5);
     assert_eq!(listeners.unneeded_through(&history).0, 5, "the first cursor is lost");
     listeners.set_muted(1, true);
     assert_eq!(listeners.unneeded_through(&history).0, 9, "the second is in a broadcast");
-    listeners.remove(2);
-    assert_eq!(listeners.unneeded_through(&history).0, 0, "a logger may return");
+    let unread = listeners.insert(Interest::new(&prefix("d"), &Arc::default(), 0));
+    assert_eq!(listeners.unneeded_through(&history).0, 0, "a cursor is still unknown");
+    listeners.remove(unread);
+    history.records_all_keys = true;
+    assert_eq!(listeners.unneeded_through(&history).0, 0, "a logger may restart");
 }
 
 #[test]

@@ -34,8 +34,8 @@ use crate::shards::{Shard, Shards};
 const ROUND: Duration = Duration::from_secs(1);
 /// Rows must be unneeded in this many rounds in a row, so that readers can reconnect, also to a new leader.
 const UNNEEDED_ROUNDS: usize = 4;
-/// The second stage waits for this many rounds, so that the engine can free the rows of the first.
-const FIRST_STAGE_ROUNDS: usize = 10;
+/// The second stage needs this many urgent rounds in a row, because a compaction or the first stage may free the space.
+const URGENT_ROUNDS: usize = 6;
 /// The histories that are left alone take at most this fraction (1/16) of a reserve in all.
 const SMALL_HISTORY_DIVISOR: u64 = 16;
 
@@ -43,14 +43,16 @@ const SMALL_HISTORY_DIVISOR: u64 = 16;
 #[derive(Default)]
 struct Shortage {
     rounds: usize,
+    urgent_rounds: usize,
     /// A ring of the revisions up to which no reader needed the history.
     unneeded: [Revision; UNNEEDED_ROUNDS],
 }
 
 impl Shortage {
-    fn record(&mut self, unneeded_through: Revision) {
+    fn record(&mut self, unneeded_through: Revision, is_urgent: bool) {
         self.unneeded[self.rounds % UNNEEDED_ROUNDS] = unneeded_through;
         self.rounds += 1;
+        self.urgent_rounds = if is_urgent { self.urgent_rounds + 1 } else { 0 };
     }
 
     /// The revision up to which a shard of `micro_slices` gives up its history for `disk`, which is short of space.
@@ -59,12 +61,16 @@ impl Shortage {
         if history_bytes <= bytes_per_slice * u64::from(micro_slices) {
             return Revision(0);
         }
-        let is_urgent = disk.is_full || disk.free_bytes / 3 < disk.reserve_bytes / 2;
-        if is_urgent && self.rounds > FIRST_STAGE_ROUNDS {
+        let cannot_wait = disk.is_full && self.rounds > UNNEEDED_ROUNDS;
+        if cannot_wait || (is_urgent(disk) && self.urgent_rounds >= URGENT_ROUNDS) {
             return Revision(u64::MAX);
         }
         self.unneeded.into_iter().min().unwrap_or_default()
     }
+}
+
+fn is_urgent(disk: &v1::NodeSpace) -> bool {
+    disk.free_bytes / 3 < disk.reserve_bytes / 2
 }
 
 pub(super) async fn run(serving: &ServingCell, feeds: &Feeds) {
@@ -100,7 +106,8 @@ async fn run_round(
             let Some(head) = shards.cached_head(shard.group, shard.id) else { continue };
             let history = shards.history_summary(&shard);
             let mut shortage = earlier.remove(&shard.id).unwrap_or_default();
-            shortage.record(feeds.unneeded_through(shard.id, &history));
+            shortage
+                .record(feeds.unneeded_through(shard.id, &history), disks.iter().any(is_urgent));
             let wanted =
                 disks.iter().map(|disk| shortage.release(disk, history.head.bytes, head.count));
             let through = wanted.max().unwrap_or_default();
@@ -160,14 +167,20 @@ mod tests {
     #[test]
     fn history_is_released_in_stages() {
         let mut shortage = Shortage::default();
-        for round in 1..=FIRST_STAGE_ROUNDS {
-            shortage.record(Revision(7));
+        for round in 1..URGENT_ROUNDS {
+            shortage.record(Revision(7), true);
             let expected = if round < UNNEEDED_ROUNDS { 0 } else { 7 };
             assert_eq!(shortage.release(&disk(0), MIB, 8).0, expected, "round {round}");
         }
-        shortage.record(Revision(u64::MAX));
+        shortage.record(Revision(u64::MAX), true);
         assert_eq!(shortage.release(&disk(192), MIB, 8).0, 7, "the reader may reconnect");
         assert_eq!(shortage.release(&disk(191), MIB, 8).0, u64::MAX);
         assert_eq!(shortage.release(&disk(0), MIB / 16, 8).0, 0, "a small history stays");
+
+        shortage.record(Revision(7), false);
+        shortage.record(Revision(7), true);
+        assert_eq!(shortage.release(&disk(191), MIB, 8).0, 7, "a brief dip costs no position");
+        let full = v1::NodeSpace { is_full: true, ..disk(127) };
+        assert_eq!(shortage.release(&full, MIB, 8).0, u64::MAX);
     }
 }
