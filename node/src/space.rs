@@ -28,8 +28,8 @@ use crate::store::Store;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The node refuses new data once this many runs wait for a compaction that does not fit.
 const RUNS_TO_REFUSE_GROWTH: u64 = 10;
-/// At this many it stops leading and pauses log entries. Its backlog must still fit before the engine stalls at 24.
-const RUNS_TO_PAUSE_ENTRIES: u64 = 14;
+/// At this many it stops leading and pauses log entries. Flushed deletions may reach 19, and the engine stalls at 24.
+const RUNS_TO_PAUSE_ENTRIES: u64 = 20;
 /// The engine limits a memtable to this fraction of the disk (1/64).
 const MEMTABLE_DISK_DIVISOR: u64 = 64;
 /// Compactions are attributed to a new replica until this long after it has become a voter.
@@ -103,7 +103,7 @@ fn classify_engine(stats: &EngineStats) -> DiskSpace {
 
 /// The space that the ballast may take. It never makes a disk full, and leaves a full one half of its reserve.
 fn ballast_room(free: u64, reserve: u64) -> u64 {
-    let kept = if free < reserve { reserve / 2 } else { reserve + reserve / 8 };
+    let kept = if free < reserve { reserve / 2 } else { reserve + reserve / 4 };
     free.saturating_sub(kept)
 }
 
@@ -242,12 +242,16 @@ mod tests {
         assert_eq!(classified(false, 23), DiskSpace::Ample, "a busy engine is not full");
         assert_eq!(classified(true, 9), DiskSpace::Ample);
         assert_eq!(classified(true, 10), DiskSpace::Reserve);
-        assert_eq!(classified(true, 14), DiskSpace::None);
+        assert_eq!(classified(true, 19), DiskSpace::Reserve);
+        assert_eq!(classified(true, 20), DiskSpace::None);
     }
 
     #[test]
     fn ballast_never_causes_a_stricter_limit_on_writes() {
-        let limit = |free| classify(DiskSpace::Ample, free, 1_000).min(DiskSpace::Little);
+        let limit = |free| {
+            [DiskSpace::Ample, DiskSpace::Reserve]
+                .map(|was| classify(was, free, 1_000).min(DiskSpace::Little))
+        };
         for free in 0..3_000 {
             assert_eq!(limit(free - ballast_room(free, 1_000)), limit(free), "{free} bytes free");
         }

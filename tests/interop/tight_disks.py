@@ -407,6 +407,8 @@ def zero_free(options: argparse.Namespace, cleanup: ExitStack) -> None:
         cluster.kvctl(f"delete --prefix {prefix} --yes")
         cluster.expected = {key: value for key, value in cluster.expected.items() if not key.startswith(prefix)}
     node.add_space()
+    cluster.wait("a write", lambda: cluster.attempt("put new value").returncode == 0)
+    cluster.expected["new"] = "value"
     cluster.wait("a new ballast", has_ballast)
     cluster.verify()
 

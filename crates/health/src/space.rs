@@ -56,10 +56,10 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
     };
     let half_weight = f64::from(info.weight.div_ceil(2)) / 100.0;
     format!(
-        "{enlarge} Deleting keys frees space too. Otherwise {join}run `kvctl node weight {id} {half_weight}`, \
-            `kvctl moves --wait`, `kvctl rebalance plan`, and `kvctl rebalance apply ID` with the plan's id, to give \
-            the node a smaller share. Do so for every full node, because a group accepts writes only if most of its \
-            nodes have space."
+        "{enlarge} Deleting keys frees space too. Otherwise {join}run `kvctl moves --wait`, and give node {id} a \
+            smaller share with `kvctl node weight {id} {half_weight}`, `kvctl rebalance plan` and \
+            `kvctl rebalance apply ID` with the plan's id. Do so for every full node, because a group accepts writes \
+            only if most of its nodes have space."
     )
 }
 

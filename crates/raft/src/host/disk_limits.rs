@@ -57,18 +57,24 @@ impl DiskLimits {
 
     /// The current size limit of the log, in bytes.
     pub(super) fn log_budget(&self) -> u64 {
-        let budget = self.options.log_budget;
-        if !self.disk_space.is_at_most(DiskSpace::Little) {
-            return budget;
+        if self.disk_space.is_at_most(DiskSpace::None) {
+            self.log_budget_within_reserve(64)
+        } else if self.disk_space.is_at_most(DiskSpace::Little) {
+            self.tight_log_budget()
+        } else {
+            self.options.log_budget
         }
+    }
+
+    pub(super) fn tight_log_budget(&self) -> u64 {
+        self.log_budget_within_reserve(4)
+    }
+
+    /// Deletions are accepted on a full disk and make the log grow, so it must fit in a fraction of the reserve.
+    fn log_budget_within_reserve(&self, divisor: u64) -> u64 {
+        let budget = self.options.log_budget / 4;
         let reserve = self.reserve_bytes.load(Ordering::Relaxed);
-        if reserve == 0 || !self.purges_log() {
-            return budget / 4;
-        }
-        // Deletions are still accepted and make the log grow, so it must fit in what is left of the reserve.
-        let room =
-            if self.disk_space.is_at_most(DiskSpace::None) { reserve / 64 } else { reserve / 4 };
-        room.min(budget / 4)
+        if reserve == 0 || !self.purges_log() { budget } else { budget.min(reserve / divisor) }
     }
 
     pub(super) fn purges_log(&self) -> bool {
