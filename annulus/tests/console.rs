@@ -124,6 +124,13 @@ async fn console_shows_keys_and_what_happened_while_nobody_watched() {
     assert!(restarted["recorded_ms"].as_u64() < first["recorded_ms"].as_u64());
     assert!(first["resident_mib"][0].as_u64() > Some(0) && first["cpu_percent"][0].is_f64());
 
+    let has_disk_use = |reply: &Value| {
+        let nodes = &reply["cluster"]["storage"];
+        nodes[0]["live_bytes"].as_u64() > Some(0)
+            && nodes[1].get("live_bytes") == Some(&Value::Null)
+    };
+    viewer.wait_for("cluster", "only the dead node's disk use is unknown", has_disk_use).await;
+
     let (status, reason) = Viewer::of(&cluster, 3).get("keys").await;
     assert!(status == 404 && reason.contains("console-keys"), "{status} {reason}");
     let rebound = Viewer { headers: "host: rebound.example\r\n".to_owned(), ..viewer };

@@ -86,6 +86,30 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
 }
 
 #[tokio::test]
+async fn disk_use_separates_live_data_from_history_and_omits_unknown_dead_bytes() {
+    let layout = Layout { nodes: 1, engine: "sled".to_owned(), ..Layout::default() };
+    let cluster = Cluster::start_with_layout(program(), "disk-use", &layout).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let _watch = client.watch("key").await.unwrap();
+    for _ in 0..5 {
+        client.put("key", "v".repeat(997)).await.unwrap();
+    }
+
+    let page = scrape(&cluster);
+    assert_eq!(page["live_bytes"], 1_000.0);
+    assert!(page["history_bytes"] >= 4_000.0, "{page:?}");
+    assert_eq!(page.get("engine_dead_bytes"), None);
+    assert_eq!(page["engine_compaction_deferred"], 0.0);
+    assert_eq!(page["engine_sweeps_total"], 0.0);
+
+    let status = client.status(true).await.unwrap().nodes.remove(0);
+    let history_bytes: Option<u64> = status.shards.iter().map(|shard| shard.history_bytes).sum();
+    assert!(history_bytes >= Some(4_000), "{status:?}");
+    assert_eq!(status.dead_bytes, None);
+    assert_eq!(status.is_compaction_deferred, Some(false));
+}
+
+#[tokio::test]
 async fn cluster_reports_hot_keys_backups_and_a_dead_node() {
     let mut cluster = Cluster::start(program(), 3, "diagnostics").await.unwrap();
     Box::pin(hottest_key_of_a_zipfian_load_is_named(&cluster)).await;

@@ -165,6 +165,7 @@ function showCluster({ cluster, hot_keys }) {
   samples.push({ at, traffic: cluster.traffic, isPartial: layout.nodes.some((node) => !node.traffic) });
   show("changes", panels.changes(plans, layout.manager, layout.groups));
   show("hot", panels.hotKeys(hot_keys, hot));
+  show("storage", panels.storage(cluster.storage));
   byId("links").hidden = layout.nodes.length < 2;
   show("links", links(layout));
   byId("quotas").hidden = !cluster.quotas.length;

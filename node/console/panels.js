@@ -121,6 +121,28 @@ export function nodes({ nodes, groups, shards, manager, balance = [] }, pinned) 
   ];
 }
 
+export function storage(rows) {
+  const compaction = ({ is_compaction_deferred: isDeferred }) => {
+    if (isDeferred === null) return UNKNOWN;
+    return isDeferred ? html("span", { class: "state down" }, "waits for space") : "ok";
+  };
+  const columns = [
+    ["Node", "", (row) => badge(row.node)],
+    ["Live", "number", (row) => bytes(row.live_bytes)],
+    ["History", "number", (row) => bytes(row.history_bytes)],
+    ["Engine", "number", (row) => bytes(row.engine_bytes)],
+    ["Dead", "number", (row) => bytes(row.dead_bytes)],
+    ["Log", "number", (row) => bytes(row.log_bytes)],
+    ["Free", "number", (row) => bytes(row.disk_free_bytes)],
+    ["Compaction", "", compaction],
+  ];
+  return [
+    heading("Disk use", "Engine includes Dead · Live and History are before compression"),
+    table(columns, rows),
+    rows.some((row) => Object.values(row).includes(null)) && muted("A dash means that the figure is unknown."),
+  ];
+}
+
 function describe({ kind, group, from, to, child, shards, sources, names }, groups) {
   const nameOf = (id) => groups.get(id)?.name ?? id;
   if (kind === "SPLIT") {

@@ -1,5 +1,6 @@
 //! The data directory: its identity and the files in it.
 
+pub(crate) mod ballast;
 pub(crate) mod boots;
 pub(crate) mod corruption;
 pub(crate) mod identity;

@@ -2,6 +2,10 @@
 //!
 //! One setting bounds caches, log entries, unwritten engine changes, requests, queued operations, and unsent replies and
 //! events. Connection buffers and allocator overhead are not included.
+//!
+//! Neither are leases, writers, prepared transactions, the state of watches, the threads that overlap disk reads, and
+//! one forwarded AP scan of up to 16 MiB while other scans use their whole share. Snapshots, Raft messages other than
+//! appends, and the large steps of other nodes' transactions are limited by their senders.
 
 mod limit;
 

@@ -72,6 +72,7 @@ impl Servers {
         let kv = KvService::new(Arc::clone(serving), env.blocking, memory.replies, self.observer);
         let watch =
             WatchService::new(Arc::clone(serving), env.blocking, memory.watches, &registry)?;
+        env.tasks.spawn_until_stop("history trimmer", watch.clone().trim_history());
         let routes =
             RoutesServer::new(RoutesService::new(Arc::clone(serving))).accept_compressed(Gzip);
         let admin = AdminServer::new(self.admin)

@@ -1,4 +1,4 @@
-//! Monitors free disk space, and makes the engine reclaim deleted data when the disk is nearly full (N4).
+//! Monitors free disk space, limits writes when it runs out, and keeps the ballast file at its size (N4).
 //!
 //! The reserve is the space that the node may still need after it stops accepting new data: two log segments, the
 //! engine's unwritten rows, a flush, and two compactions. It is not preallocated, so other programs on the same disk
@@ -6,26 +6,32 @@
 //!
 //! A new replica makes the engine compact the node's other data too. That is what the reserve is for, so the space of
 //! these compactions counts as free, and a move stops no writes.
+//!
+//! The engine frees dead space by itself, and defers a compaction that does not fit. Its writer would eventually stall,
+//! so the disk then counts as full whatever its free space.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_engine::FjallOptions;
+use annulus_engine::{EngineKind, EngineStats, FjallOptions};
 use annulus_proto::v1;
 use annulus_raft::{COMPACTION_BYTES, DiskSpace, Host};
 use annulus_runtime::Env;
+use annulus_runtime::disk::Space;
 
 use crate::Options;
+use crate::data_dir::ballast;
 use crate::local::Local;
 use crate::store::Store;
 
 /// The interval between free space checks, short enough for a disk that fills at a few hundred megabytes per second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Space is reclaimed again once the live data has shrunk by this fraction (1/16).
-const RECLAIM_SHRINK_DIVISOR: u64 = 16;
-/// Reclaiming is also retried after this time, because a reader may have pinned the deleted data, or the deletion may
-/// not have finished.
-const RECLAIM_RETRY_US: u64 = 120_000_000;
+/// The node refuses new data once this many runs wait for a compaction that does not fit.
+const RUNS_TO_REFUSE_GROWTH: u64 = 10;
+/// At this many it stops leading and pauses log entries. Flushed deletions may reach 19, and the engine stalls at 24.
+const RUNS_TO_PAUSE_ENTRIES: u64 = 20;
+/// The engine limits a memtable to this fraction of the disk (1/64).
+const MEMTABLE_DISK_DIVISOR: u64 = 64;
 /// Compactions are attributed to a new replica until this long after it has become a voter.
 const COMPACTION_GRACE_US: u64 = 60_000_000;
 
@@ -84,30 +90,51 @@ fn has_new_replica(host: &Host) -> bool {
     })
 }
 
-/// Decides when to ask the engine to reclaim space.
-#[derive(Default)]
-struct ReclaimSchedule {
-    /// The live bytes at the last reclamation, and its time.
-    last: Option<(u64, u64)>,
+/// The best state that the engine's compactions allow.
+fn classify_engine(stats: &EngineStats) -> DiskSpace {
+    if !stats.is_compaction_deferred || stats.uncompacted_runs < RUNS_TO_REFUSE_GROWTH {
+        DiskSpace::Ample
+    } else if stats.uncompacted_runs < RUNS_TO_PAUSE_ENTRIES {
+        DiskSpace::Reserve
+    } else {
+        DiskSpace::None
+    }
 }
 
-impl ReclaimSchedule {
-    /// Returns whether reclaiming is worthwhile and there is enough free space to rewrite the live data.
-    fn is_due(&self, live: u64, free: u64, now_us: u64) -> bool {
-        let is_worthwhile = self.last.is_none_or(|(at, at_us)| {
-            let is_less = live <= at - at / RECLAIM_SHRINK_DIVISOR && live < at;
-            is_less || now_us.saturating_sub(at_us) >= RECLAIM_RETRY_US
-        });
-        // Allow for the per-row overhead on top of keys and values.
-        is_worthwhile && live + live / 8 < free
+/// The space that the ballast may take. It never makes a disk full, and leaves a full one half of its reserve.
+fn ballast_room(free: u64, reserve: u64) -> u64 {
+    let kept = if free < reserve { reserve / 2 } else { reserve + reserve / 4 };
+    free.saturating_sub(kept)
+}
+
+async fn grow_ballast(local: &Local, space: Space, engine_bytes: u64) {
+    let options = &local.options;
+    if options.engine == EngineKind::Memory {
+        return;
+    }
+    let memtable_bytes = FjallOptions::within(options.memory.engine).memtable_bytes;
+    let flush_bytes = engine_bytes.min(2 * memtable_bytes.min(space.total / MEMTABLE_DISK_DIVISOR));
+    let room_bytes = ballast_room(space.free, reserve(options, space.total));
+    let env = local.env.clone();
+    let dir = options.data_dir.clone();
+    let grow = move || ballast::grow(&env, &dir, flush_bytes, room_bytes);
+    if let Ok(Err(error)) = local.env.blocking.run(grow).await {
+        tracing::debug!(%error, "could not extend the ballast file");
     }
 }
 
 /// Monitors the disk until the node stops.
 pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
-    let (mut level, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
-    host.set_disk_reserve(local.space.lock().map_or(0, |space| space.reserve_bytes));
-    // The replicas are still opening, so the size of the live data is not known yet.
+    let mut level = DiskSpace::Ample;
+    // The level by free space alone, so that its hysteresis does not prolong a limit that came from the engine.
+    let mut free_level = DiskSpace::Ample;
+    let at_start = *local.space.lock();
+    if let Some(space) = at_start {
+        host.set_disk_reserve(space.reserve_bytes);
+        // Otherwise the first writes could use up the space of a released ballast.
+        host.set_disk_space(classify(level, space.free_bytes, space.reserve_bytes));
+    }
+    // The replicas are still opening, so their memberships are not known yet.
     tokio::time::sleep(CHECK_INTERVAL).await;
     let mut ticker = local.env.clock.interval(CHECK_INTERVAL);
     let mut grace_until_us = 0;
@@ -129,63 +156,44 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
             continue;
         };
         let reserve_bytes = reserve(&local.options, space.total);
-        let now = classify_after_copy(level, space.free, compaction_bytes, reserve_bytes);
+        free_level = classify_after_copy(free_level, space.free, compaction_bytes, reserve_bytes);
+        // sled has no runs or memtables, and reads its directory to report its size.
+        let is_sled = local.options.engine == EngineKind::Sled;
+        let stats = if is_sled { EngineStats::default() } else { store.engine.stats() };
+        let now = free_level.min(classify_engine(&stats));
         let is_full = now <= DiskSpace::Reserve;
-        *local.space.lock() =
-            Some(v1::NodeSpace { free_bytes: space.free, reserve_bytes, is_full });
+        let reported = v1::NodeSpace { free_bytes: space.free, reserve_bytes, is_full };
+        *local.space.lock() = Some(reported);
+        host.options().own.set_space(reported);
         host.set_disk_reserve(reserve_bytes);
         host.set_disk_space(now);
         if now != level && now.min(level) <= DiskSpace::Reserve {
-            log_level_change(now, space.free);
+            log_level_change(now, space.free, stats.is_compaction_deferred);
         }
         level = now;
-        if !is_full {
-            schedule = ReclaimSchedule::default();
-            continue;
-        }
-        let live = live_bytes(&local.env, &store).await;
-        if schedule.is_due(live, space.free, now_us) {
-            schedule.last = Some((live, now_us));
-            reclaim(&local.env, &store).await;
+        if !stats.is_compaction_deferred {
+            grow_ballast(&local, space, stats.bytes).await;
         }
     }
 }
 
-fn log_level_change(level: DiskSpace, free_bytes: u64) {
+fn log_level_change(level: DiskSpace, free_bytes: u64, is_compaction_deferred: bool) {
     match level {
         DiskSpace::None => {
-            tracing::error!(free_bytes, "the disk is full: this node accepts no new data")
+            tracing::error!(
+                free_bytes,
+                is_compaction_deferred,
+                "the disk is full: this node accepts no new data"
+            )
         }
         DiskSpace::Reserve => tracing::warn!(
             free_bytes,
+            is_compaction_deferred,
             "the disk is nearly full: groups with a majority of replicas in this state accept only deletions"
         ),
         DiskSpace::Little | DiskSpace::Ample => {
             tracing::info!(free_bytes, "the disk has enough free space again")
         }
-    }
-}
-
-/// Returns the total size of all keys and values on this node.
-async fn live_bytes(env: &Env, store: &Store) -> u64 {
-    let shards = Arc::clone(&store.shards);
-    let sum = move || {
-        let heads = shards.all().into_iter().filter_map(|shard| shards.head(&shard).ok().flatten());
-        heads.map(|head| head.bytes).sum()
-    };
-    env.blocking.run(sum).await.unwrap_or(u64::MAX)
-}
-
-async fn reclaim(env: &Env, store: &Store) {
-    let engine = Arc::clone(&store.engine);
-    let shards = Arc::clone(&store.shards);
-    // The rows of a replica that has just left no longer count as live, so they must not be rewritten.
-    match env.blocking.run(move || shards.sweep().and_then(|_| engine.reclaim_space())).await {
-        Ok(Ok(())) => tracing::info!("the engine reclaimed the space of deleted data"),
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "the engine failed to reclaim the space of deleted data")
-        }
-        Err(error) => tracing::warn!(%error, "space reclamation was interrupted"),
     }
 }
 
@@ -223,16 +231,29 @@ mod tests {
     }
 
     #[test]
-    fn space_is_reclaimed_when_enough_was_deleted_and_the_live_data_fits() {
-        let mut schedule = ReclaimSchedule::default();
-        assert!(schedule.is_due(100, 200, 0) && !schedule.is_due(100, 110, 0));
-        schedule.last = Some((160, 5));
-        assert_eq!(
-            [160, 151, 150].map(|live| schedule.is_due(live, 1_000, 6)),
-            [false, false, true]
-        );
-        assert!(schedule.is_due(160, 1_000, 5 + RECLAIM_RETRY_US));
-        schedule.last = Some((0, 5));
-        assert!(!schedule.is_due(0, 1_000, 6));
+    fn deferred_compaction_limits_writes_before_the_engine_stalls() {
+        let classified = |is_compaction_deferred, uncompacted_runs| {
+            classify_engine(&EngineStats {
+                uncompacted_runs,
+                is_compaction_deferred,
+                ..EngineStats::default()
+            })
+        };
+        assert_eq!(classified(false, 23), DiskSpace::Ample, "a busy engine is not full");
+        assert_eq!(classified(true, 9), DiskSpace::Ample);
+        assert_eq!(classified(true, 10), DiskSpace::Reserve);
+        assert_eq!(classified(true, 19), DiskSpace::Reserve);
+        assert_eq!(classified(true, 20), DiskSpace::None);
+    }
+
+    #[test]
+    fn ballast_never_causes_a_stricter_limit_on_writes() {
+        let limit = |free| {
+            [DiskSpace::Ample, DiskSpace::Reserve]
+                .map(|was| classify(was, free, 1_000).min(DiskSpace::Little))
+        };
+        for free in 0..3_000 {
+            assert_eq!(limit(free - ballast_room(free, 1_000)), limit(free), "{free} bytes free");
+        }
     }
 }

@@ -11,7 +11,7 @@
 //! row over and over. Searching for the next row each time would slow down every entry on every replica. Deleting a row
 //! therefore only marks the bound as stale. The bound is refreshed when an entry reaches it, or when an entry has no
 //! operations to delay. An idle group refreshes it with its next time entry, so a deleted deadline triggers no further
-//! time entries.
+//! time entries. A search skips the tombstones that earlier searches have crossed (`gaps`).
 //!
 //! # Invariants
 //!
@@ -25,6 +25,8 @@
 //!
 //! A corrupt row or an engine error stops the replica (W8).
 
+mod gaps;
+
 use std::ops::Range;
 
 use annulus_engine::key::{self, Prefix};
@@ -32,6 +34,7 @@ use annulus_engine::{Batch, Engine, EngineError, Row};
 use annulus_runtime::blocking::in_place;
 use bytes::Bytes;
 
+use self::gaps::Gaps;
 use crate::stored::{ExpiryRow, unreadable};
 
 /// A key that has reached its deadline.
@@ -55,13 +58,15 @@ pub(crate) struct ExpiryIndex {
     /// The key at which scans start; no index row is before it. Many keys can expire in the same millisecond, so a scan
     /// from `next_ms` alone would have to skip the tombstones of all those that have already expired.
     cursor: Bytes,
+    gaps: Gaps,
 }
 
 impl ExpiryIndex {
     /// Reads a shard's earliest expiry time from the engine.
     pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
-        let next_ms = earliest(engine, key::deadlines_range(prefix))?;
-        Ok(Self { next_ms, ..Self::default() })
+        let mut index = Self::default();
+        index.next_ms = index.earliest(engine, prefix, 0, key::deadlines_range(prefix))?;
+        Ok(index)
     }
 
     /// A lower bound on all expiry times, on the shard's replicated clock. `None` if no key has a TTL.
@@ -83,7 +88,7 @@ impl ExpiryIndex {
             && (is_idle || next_ms <= now_ms)
         {
             // Start the scan at the old lower bound, to skip the tombstones before it.
-            self.next_ms = earliest(engine, self.range_from(prefix, next_ms))?;
+            self.next_ms = self.earliest(engine, prefix, 0, self.range_from(prefix, next_ms))?;
             self.is_stale = false;
         }
         Ok(())
@@ -101,7 +106,8 @@ impl ExpiryIndex {
         let Some(next_ms) = self.next_ms.filter(|next_ms| *next_ms <= now_ms) else {
             return Ok(Vec::new());
         };
-        let later = self.range_from(prefix, now_ms.saturating_add(1));
+        let later_ms = now_ms.saturating_add(1);
+        let later = self.range_from(prefix, later_ms);
         let reached = self.range_from(prefix, next_ms).start..later.start.clone();
         // Read one extra row to learn the next expiry time.
         let rows = in_place(|| engine.rows(reached, max_keys.saturating_add(1)))?;
@@ -111,7 +117,7 @@ impl ExpiryIndex {
         let mut due = rows.into_iter().map(due_of).collect::<Result<Vec<DueKey>, EngineError>>()?;
         self.next_ms = match due.get(max_keys) {
             Some(left) => Some(left.deadline_ms),
-            None => earliest(engine, later)?,
+            None => self.earliest(engine, prefix, later_ms, later)?,
         };
         self.is_stale = false;
         due.truncate(max_keys);
@@ -130,6 +136,7 @@ impl ExpiryIndex {
         if row < self.cursor {
             self.cursor = row.clone();
         }
+        self.gaps.split(&row, deadline_ms);
         batch.put(row, ExpiryRow { bytes }.encode());
         if self.next_ms.is_none_or(|next_ms| deadline_ms <= next_ms) {
             self.next_ms = Some(deadline_ms);
@@ -148,12 +155,19 @@ impl ExpiryIndex {
         let start = key::deadlines_from(prefix, deadline_ms).max(self.cursor.clone());
         start..key::deadlines_range(prefix).end
     }
-}
 
-/// The earliest deadline in a range of the index.
-fn earliest(engine: &dyn Engine, range: Range<Bytes>) -> Result<Option<u64>, EngineError> {
-    let first = in_place(|| engine.rows(range, 1))?.into_iter().next();
-    first.map(|(row, _)| time_of(&row)).transpose()
+    /// The earliest deadline from `from_ms` on. `rest` must hold exactly the rows with such deadlines.
+    fn earliest(
+        &mut self,
+        engine: &dyn Engine,
+        prefix: Prefix,
+        from_ms: u64,
+        rest: Range<Bytes>,
+    ) -> Result<Option<u64>, EngineError> {
+        self.gaps.earliest(prefix, from_ms, rest, |range| {
+            Ok(in_place(|| engine.rows(range, 1))?.pop().map(|(row, _)| row))
+        })
+    }
 }
 
 fn time_of(row: &[u8]) -> Result<u64, EngineError> {

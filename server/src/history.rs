@@ -11,12 +11,14 @@
 //! # Trimming
 //!
 //! Rows are kept for an hour, or for as little as 30 s while the history is too large. Trimming reads the engine, so it
-//! waits until it can remove a second's rows or a sixteenth of the size limit at once.
+//! waits until it can remove a second's rows or a sixteenth of the size limit at once. While a disk is nearly full, the
+//! leader also proposes `TrimHistory` (see `watch::trimmer`), which removes older rows whatever the history's size.
 //!
 //! # Invariants
 //!
 //! - Every change under a subscribed prefix is stored if its revision is above both `trimmed` and the subscription's
 //!   `since`.
+//! - No row is removed before it is 30 s old.
 //! - If the last row is a pack, it is open. The head does not count its bytes, and so changes only once per row.
 //! - The rows depend only on the log. All limits are fixed for a state machine version (W8).
 //! - A shard that never had a subscription has none of these rows.
@@ -33,6 +35,7 @@ use annulus_engine::{Batch, Engine, EngineError, Reader};
 use annulus_types::Revision;
 use annulus_types::features::PACKED_HISTORY_VERSION;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use parking_lot::Mutex;
 
 pub use self::commit::{Change, Commit, Event};
 use self::pack::Pack;
@@ -77,12 +80,19 @@ pub(crate) struct HistoryHead {
     pub(crate) trimmed: Revision,
     /// The revision and time of the oldest row. Reads start there, to skip the tombstones before it.
     pub(crate) first: Option<(Revision, u64)>,
-    bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl HistoryHead {
     pub(crate) fn key(prefix: Prefix) -> Bytes {
         key::table_row(prefix, Table::HistoryHead, &[])
+    }
+
+    /// Whether the oldest row begins no later than `through`, and is old enough for [`History::trim`].
+    pub(crate) fn can_trim(&self, through: Revision, now_ms: u64) -> bool {
+        self.first.is_some_and(|(first, first_ms)| {
+            first <= through && first_ms.saturating_add(MIN_KEEP_MS + TRIM_DELAY_MS) <= now_ms
+        })
     }
 
     fn encode(&self) -> Bytes {
@@ -103,6 +113,14 @@ impl HistoryHead {
         let first = Some((first, row.get_u64())).filter(|_| first.0 != 0);
         Ok(Self { trimmed, first, bytes: row.get_u64() })
     }
+}
+
+/// The facts about a shard's history that are known without the engine.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HistorySummary {
+    pub(crate) head: HistoryHead,
+    /// Whether the empty prefix is subscribed, as it is by a backup logger.
+    pub(crate) records_all_keys: bool,
 }
 
 /// The engine keys that [`read_metadata`] reads.
@@ -167,6 +185,7 @@ pub(crate) struct History {
     pending: BytesMut,
     /// The commits since [`History::take_news`]; `None` if nothing has happened that concerns a watcher.
     news: Option<Vec<(Revision, Bytes)>>,
+    summary: Arc<Mutex<HistorySummary>>,
 }
 
 impl History {
@@ -181,7 +200,25 @@ impl History {
                 open_pack = Pack::reopen(&name, &row).map_err(unreadable)?;
             }
         }
-        Ok(Self { head, open_pack, subscriptions: Arc::new(subscriptions), ..Self::default() })
+        let history =
+            Self { head, open_pack, subscriptions: Arc::new(subscriptions), ..Self::default() };
+        history.update_summary();
+        Ok(history)
+    }
+
+    /// The size of the rows, apart from the open pack.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.head.bytes
+    }
+
+    /// A summary that follows the history as entries are applied.
+    pub(crate) fn summary(&self) -> Arc<Mutex<HistorySummary>> {
+        Arc::clone(&self.summary)
+    }
+
+    fn update_summary(&self) {
+        let records_all_keys = self.subscriptions.since(b"").is_some();
+        *self.summary.lock() = HistorySummary { head: self.head, records_all_keys };
     }
 
     pub(crate) fn trimmed(&self) -> Revision {
@@ -264,6 +301,9 @@ impl History {
 
     /// Adds the open pack and the history head to the engine batch if they have changed.
     pub(crate) fn store(&mut self, prefix: Prefix, batch: &mut Batch) {
+        if self.news.is_some() {
+            self.update_summary();
+        }
         if std::mem::take(&mut self.is_pack_changed)
             && let Some(pack) = &self.open_pack
         {
@@ -280,11 +320,14 @@ impl History {
     }
 
     /// Removes expired subscriptions and old rows. Call this before the log entry adds rows.
+    ///
+    /// The rows up to revision `released`, which may be 0, are kept only for the minimum time.
     pub(crate) fn expire(
         &mut self,
         engine: &dyn Engine,
         shard: &ShardHead,
         now_ms: u64,
+        released: Revision,
         allowance: &mut Allowance,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
@@ -293,9 +336,10 @@ impl History {
             Arc::make_mut(&mut self.subscriptions).expire(shard.prefix, now_ms, batch);
             self.news.get_or_insert_default();
         }
-        if is_due(self.trim_at_ms(shard)) && !allowance.is_used_up() {
+        let has_old_rows = is_due(self.trim_at_ms(shard)) || self.head.can_trim(released, now_ms);
+        if has_old_rows && !allowance.is_used_up() {
             annulus_runtime::blocking::in_place(|| {
-                self.trim(engine, shard, now_ms, allowance, batch)
+                self.trim(engine, shard, now_ms, released, allowance, batch)
             })?;
         }
         Ok(())
@@ -315,6 +359,7 @@ impl History {
         engine: &dyn Engine,
         shard: &ShardHead,
         now_ms: u64,
+        released: Revision,
         allowance: &mut Allowance,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
@@ -327,8 +372,10 @@ impl History {
             let (name, row) = row?;
             let revision = commit::revision_of(&name).map_err(unreadable)?;
             let time_ms = pack::time_ms_of(&row).map_err(unreadable)?;
-            if allowance.is_used_up() || time_ms.saturating_add(self.keep_ms(target_bytes)) > now_ms
-            {
+            let commits = pack::unpack(&name, row.clone()).map_err(unreadable)?;
+            let last = commits.last().map_or(revision, |(last, _)| *last);
+            let keep_ms = if last <= released { MIN_KEEP_MS } else { self.keep_ms(target_bytes) };
+            if allowance.is_used_up() || time_ms.saturating_add(keep_ms) > now_ms {
                 self.head.first = Some((revision, time_ms));
                 break;
             }
@@ -338,9 +385,7 @@ impl History {
                 self.head.bytes =
                     self.head.bytes.saturating_sub(row.len() as u64 + ROW_OVERHEAD_BYTES);
             }
-            if let Some((last, _)) = pack::unpack(&name, row).map_err(unreadable)?.pop() {
-                self.head.trimmed = self.head.trimmed.max(last);
-            }
+            self.head.trimmed = self.head.trimmed.max(last);
             // The name may share a buffer with the value, which the batch would then keep in memory.
             batch.delete(commit::row_key(shard.prefix, revision));
         }

@@ -260,7 +260,11 @@ impl LeaseTable {
             return Ok(Vec::new());
         }
         let range = key::table_range(prefix, Table::LeasedKeys, &id.encode());
-        let rows = in_place(|| engine.rows(range, max_keys))?;
+        // A reader skips the tombstones that earlier calls have crossed, so a large lease ends in linear time.
+        let rows = in_place(|| {
+            let reader = engine.reader(std::slice::from_ref(&range));
+            reader.rows(range, false).take(max_keys).collect::<Result<Vec<_>, _>>()
+        })?;
         let data_key =
             |row: &[u8]| [&row[..PREFIX_BYTES], &row[TABLE_HEADER + LeaseKey::BYTES..]].concat();
         Ok(rows.iter().map(|(row, _)| data_key(row).into()).collect())

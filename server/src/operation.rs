@@ -52,6 +52,7 @@ mod put;
 mod revoke_lease;
 pub(crate) mod scan_slices;
 mod subscribe;
+mod trim_history;
 mod txn;
 mod txn_get;
 pub(crate) mod txn_step;
@@ -179,7 +180,7 @@ macro_rules! operations {
     };
 }
 
-// Kind bytes 1 to 33 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
+// Kind bytes 1 to 34 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
@@ -212,6 +213,7 @@ operations! {
     txn_step::Forget: FORGET,
     expire::Expire: KIND,
     meter::Meter: KIND,
+    trim_history::TrimHistory: KIND,
 }
 
 impl Op {

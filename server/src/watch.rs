@@ -6,7 +6,8 @@
 //! the client's side through [`Forward`](crate::kv::Forward). A `sender` passes each stream's messages to the
 //! transport.
 //!
-//! Equal parts that have caught up join a `broadcast`, which reads and encodes each event once for all of them.
+//! Equal parts that have caught up join a `broadcast`, which reads and encodes each event once for all of them. The
+//! `trimmer` shortens the history while a disk is nearly full.
 //!
 //! # Invariants
 //!
@@ -31,6 +32,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 mod track;
+mod trimmer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -142,6 +144,11 @@ impl WatchService {
         let capacity = Arc::new(Semaphore::new(cursors));
         let (broadcasts, next_session) = Default::default();
         Ok(Self { serving, feeds, broadcasts, next_session, capacity, memory, parts, events })
+    }
+
+    /// Shortens the history of the shards that this node leads while a disk is nearly full. Never returns.
+    pub async fn trim_history(self) {
+        trimmer::run(&self.serving, &self.feeds).await;
     }
 
     fn admit(

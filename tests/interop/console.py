@@ -200,6 +200,9 @@ def check_join_and_failure(annulus: str, browser: Browser, cleanup: ExitStack) -
         check_endpoints(cluster)
         expect(page.locator("#nodes [data-node='1']")).to_contain_text(re.compile(r"\d %[\d.]+ MiB"))
         print("ok: a node shows its CPU and memory")
+        disk_use = page.locator("#storage tbody tr").nth(1).locator(".number")
+        expect(disk_use).to_have_text([re.compile(r"\d \w*B")] * 6)
+        print("ok: a node shows its disk use")
         check_keys(cluster, page)
 
         cluster.dev("add-node")
@@ -211,6 +214,7 @@ def check_join_and_failure(annulus: str, browser: Browser, cleanup: ExitStack) -
 
         cluster.dev("stop-node", "2", "--kill")
         see(page, "#nodes [data-node='2']", "down", "the killed node is down")
+        expect(disk_use).to_have_text(["\N{EN DASH}"] * 6)
         see(page, "#verdict", "Degraded", "the cluster is degraded")
         see(page, "#verdict", f"Node 2 (127.0.0.1:{cluster.port + 10}) is down", "the verdict names the node")
         expect(page.locator("#verdict li:has(.severity) code").first).to_be_visible()

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from support.placement import GrowingCluster, Node
-from support.processes import ENVIRONMENT, run
+from support.processes import ENVIRONMENT, run, spawn
 from support.script import Part, parse_options, run_parts
 
 MIB = 1 << 20
@@ -31,12 +31,12 @@ VALUE_BYTES = 64 << 10
 # This much above the reserve holds two log segments and the light load, but no copy of a group.
 TIGHT = 6 * MIB
 REPAIR_START_S = 15
-# The manager plans every 5 s, and fjall looks for space to reclaim as often.
+# The manager plans every 5 s.
 ROUND_S = 6
 
 
 class TightNode(Node):
-    def __init__(self, size_mib: int, name: str, args: list[str], cleanup: ExitStack) -> None:
+    def __init__(self, size_mib: int, name: str, args: list[str], cleanup: ExitStack, defaults: bool = False) -> None:
         self.disk = Path(name)
         self.disk.mkdir()
         run("mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "none", name)
@@ -44,8 +44,22 @@ class TightNode(Node):
         self.reserve = size_mib * MIB // 4
         self.filler = self.disk / "filler"
         self.filler.touch()
-        variables = {"ANNULUS_WAL_BUDGET": "16MiB", "ANNULUS_WAL_SEGMENT_BYTES": "2MiB"}
-        super().__init__(name, [*args, "--memory=64MiB"], cleanup, ENVIRONMENT | variables)
+        variables = {}
+        if not defaults:
+            variables = {"ANNULUS_WAL_BUDGET": "16MiB", "ANNULUS_WAL_SEGMENT_BYTES": "2MiB"}
+            args = [*args, "--memory=64MiB"]
+        super().__init__(name, args, cleanup, ENVIRONMENT | variables)
+        self.respawn = partial(spawn, name, args, cleanup, ENVIRONMENT | variables)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def fill(self) -> None:
+        """Leaves no free byte, nor the preallocated log segment, which a start would free."""
+        (self.disk / "data/log/next").unlink(missing_ok=True)
+        self.add_space(-shutil.disk_usage(self.disk).free)
+        assert shutil.disk_usage(self.disk).free == 0
 
     def available(self) -> int:
         """The free bytes above the reserve, which are negative on a full disk."""
@@ -172,11 +186,14 @@ class Cluster(GrowingCluster[TightNode]):
     def verify(self) -> None:
         self.wait("the last move", lambda: not self.kvctl("moves"))
         self.write_to_each_shard()
+        self.verify_keys()
+        self.kvctl("verify")
+
+    def verify_keys(self) -> None:
         rows = map(json.loads, self.attempt("export -").stdout.splitlines())
         stored = {row["key"]: row["value"] for row in rows}
         wrong = [key for key in stored | self.expected if stored.get(key) != self.expected.get(key)]
         assert not wrong, f"{len(wrong)} keys are missing or wrong, such as {wrong[0]}"
-        self.kvctl("verify")
 
 
 def waiting_repair(engine: str, options: argparse.Namespace, cleanup: ExitStack) -> None:
@@ -352,18 +369,48 @@ def advice(options: argparse.Namespace, cleanup: ExitStack) -> None:
     assert "start another node with `--join`" in action
     cluster.start(size_mib=1024)
     plan = None
-    for steps in action.split("Once the node is empty and has space again"):
-        for command in re.findall("`kvctl (.*?)`", steps):
-            if command == "rebalance plan":
-                plan = cluster.kvctl(command)["plan"]
-            elif command == "moves --wait":
-                cluster.kvctl(command)
-            else:
-                cluster.kvctl(command.replace("ID", str(plan)) + " --yes")
-        cluster.wait("the end of disk-full", lambda: "disk-full" not in cluster.doctor())
-    with cluster.under_load():
-        cluster.kvctl("moves --wait")
+    for command in re.findall("`kvctl (.*?)`", action):
+        if command == "rebalance plan":
+            plan = cluster.kvctl(command)["plan"]
+        elif command == "moves --wait":
+            cluster.kvctl(command)
+        else:
+            cluster.kvctl(command.replace("ID", str(plan)) + " --yes")
+    cluster.kvctl("moves --wait")
+    cluster.wait("the end of disk-full", lambda: "disk-full" not in cluster.doctor())
+    cluster.verify()
     assert "disk-full" not in cluster.doctor()
+
+
+def zero_free(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A node with default settings starts without a free byte, serves reads and deletes, and restores its ballast."""
+    cluster = Cluster(options.annulus, 1, cleanup)
+    node = cluster.nodes[cluster.add(partial(TightNode, DISK_MIB, defaults=True), "", None)]
+    cluster.init("--replication=1", data_mib=22)
+    ballast = node.disk / "data/ballast"
+
+    def has_ballast() -> bool:
+        return ballast.exists() and ballast.stat().st_size > DISK_MIB * MIB // 32
+
+    cluster.wait("the ballast", has_ballast)
+    for start in range(3):
+        node.kill()
+        if start == 0:
+            node.fill()
+        node.process = node.respawn()
+        cluster.wait("a read", lambda: cluster.attempt(f"get {min(cluster.expected)}").returncode == 0)
+        cluster.verify_keys()
+        print(f"  {shutil.disk_usage(node.disk).free / MIB:.1f} MiB are free after start {start + 1}")
+    refused = cluster.attempt("put new value")
+    assert refused.returncode != 0 and "disk" in refused.stdout + refused.stderr, refused
+    for prefix in list(cluster.prefixes.values())[::2]:
+        cluster.kvctl(f"delete --prefix {prefix} --yes")
+        cluster.expected = {key: value for key, value in cluster.expected.items() if not key.startswith(prefix)}
+    node.add_space()
+    cluster.wait("a write", lambda: cluster.attempt("put new value").returncode == 0)
+    cluster.expected["new"] = "value"
+    cluster.wait("a new ballast", has_ballast)
+    cluster.verify()
 
 
 PARTS: dict[str, Part] = {
@@ -378,6 +425,7 @@ PARTS: dict[str, Part] = {
     "compaction": compaction,
     "last-replica": last_replica,
     "advice": advice,
+    "zero-free": zero_free,
 }
 MIXED_PARTS: dict[str, Part] = {"old-manager": partial(mixed, 1), "new-manager": partial(mixed, 2)}
 

@@ -17,8 +17,9 @@ use crate::support::{kvctl_command, run};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The checks that a small, busy or slow machine makes true. None of them changes the verdict.
-const MACHINE_CHECKS: [&str; 8] = [
+const MACHINE_CHECKS: [&str; 9] = [
     "busy-node",
+    "compaction-deferred",
     "disk-recovering",
     "leader-imbalance",
     "low-disk-space",

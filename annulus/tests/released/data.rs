@@ -2,7 +2,8 @@
 //!
 //! An archive in `testdata/released` is named after the commit that wrote it. It holds either the data directories of
 //! four stopped or killed nodes, or `backups`. Its `want.json` has every key that was ever written, with its value or
-//! null if it was deleted. If the backups have a log, `want-log.json` describes its end. To pack one:
+//! null if it was deleted. If the backups have a log, `want-log.json` describes its end. To pack one,
+//! delete the `ballast` files and run:
 //!
 //! ```text
 //! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd -15 --long=26
@@ -247,7 +248,7 @@ async fn check_balancing_needs_version_6(cluster: &Cluster) {
     let refused = admin.change_balance(change, false).await.unwrap_err();
     assert!(refused.to_string().contains("kvctl upgrade finish"), "{refused}");
 
-    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 6);
+    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 7);
     assert_eq!(mode().await, v1::BalanceMode::Shards);
     admin.change_balance(change, false).await.unwrap();
     assert_eq!(mode().await, v1::BalanceMode::Load);

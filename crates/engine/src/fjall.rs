@@ -15,8 +15,8 @@
 //!
 //! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
 //! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Flushes and
-//! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). The space of deleted
-//! keys is reclaimed in the background (`reclaim`). Until then, scans jump over long runs of them (`gaps`).
+//! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). One thread merges
+//! tables and frees deleted keys (`compactor`). Until then, scans jump over long runs of them (`gaps`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -29,6 +29,7 @@ mod aborts;
 mod buffer;
 mod cancel;
 mod check;
+mod compactor;
 mod control;
 mod damage;
 mod export;
@@ -38,15 +39,20 @@ mod garbage;
 mod hung_reads;
 mod journal;
 mod layout;
+mod levels;
 mod lookup;
 mod numbers;
 mod overlap;
 mod partitions;
 mod reader;
-mod reclaim;
 mod resident;
+mod room;
 mod shrink;
+mod sweep;
 mod table_file;
+mod tables;
+#[cfg(test)]
+mod testing;
 mod throttle;
 mod view;
 mod writer;
@@ -62,11 +68,13 @@ use std::{fmt, io, thread};
 
 use ::fjall::compaction::filter::Factory;
 use ::fjall::{AbstractTree as _, Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
+use annulus_runtime::{Disk as _, RealDisk};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use self::buffer::{Buffer, Overlay, merged};
 pub use self::check::mark_suspect;
+use self::compactor::{Compactor, Status};
 use self::control::WriterControl;
 use self::damage::Findings;
 use self::hung_reads::HungReads;
@@ -74,7 +82,6 @@ use self::numbers::BatchNumbers;
 use self::overlap::Overlap;
 use self::partitions::Partitions;
 use self::reader::FjallReader;
-use self::reclaim::{Activity, Reclaimer};
 use self::shrink::Shrinker;
 use self::throttle::Throttle;
 use self::view::FjallView;
@@ -98,17 +105,13 @@ const MIN_MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// Two memtables, those that a compaction pins, and their overhead take about this many times the size of one.
 const RESIDENT_MEMTABLES: u64 = 5;
-/// Caps the table size, at most four memtables, because a compaction may hold a whole table in memory.
-const MAX_TABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// Caps the table size, at most two memtables, because a compaction may hold a whole table in memory.
+const MAX_TABLE_BYTES: u64 = 32 * 1024 * 1024;
 /// The write buffer is written at an eighth of the memtable size, and at most at this size.
 const MAX_GENERATION_BYTES: u64 = 4 * 1024 * 1024;
-/// fjall's worker threads. The first only flushes, and busy-waits while a compaction is waiting for another worker.
-const WORKERS: usize = 5;
-/// One concurrent compaction is allowed per this many bytes of cache, and always at least one.
-const CACHE_PER_COMPACTION: u64 = 84 * 1024 * 1024;
+/// fjall's worker threads. The first only flushes, and the second tries the parked strategy.
+const WORKERS: usize = 2;
 const CACHE_PER_HELPER: u64 = 768 * 1024;
-/// The node reserves enough disk space for this many concurrent compactions.
-const MAX_COMPACTIONS: u64 = 2;
 /// Limits open table files, to leave file descriptors for the rest of the node.
 const MAX_OPEN_TABLES: usize = 200;
 /// A range read first copies this many more buffered changes than its row limit, because some of them are deletes.
@@ -159,8 +162,15 @@ impl FjallOptions {
         (self.cache_bytes / CACHE_PER_HELPER).clamp(32, 256) as usize
     }
 
+    /// Shrinks the memtables on a small volume, so that a merge of level 0 fits in the node's disk reserve.
+    fn for_volume(self, dir: &Path) -> Self {
+        let space = dir.ancestors().find_map(|dir| RealDisk.space(dir).ok());
+        let max_bytes = space.map_or(u64::MAX, |space| (space.total / 64).max(1 << 20));
+        Self { memtable_bytes: self.memtable_bytes.min(max_bytes), ..self }
+    }
+
     fn table_bytes(self) -> u64 {
-        (4 * self.memtable_bytes).min(MAX_TABLE_BYTES)
+        (2 * self.memtable_bytes).min(MAX_TABLE_BYTES)
     }
 
     /// With a node's budget, this is at most an eighth of the backlog at which apply pauses.
@@ -192,8 +202,10 @@ impl Drop for CloseGuard {
         let (closed, is_closed) = mpsc::sync_channel(1);
         let close = move || {
             // A thread that panicked has already reported its panic.
-            threads.into_iter().for_each(|thread| drop(thread.join()));
-            shared.throttle.clone().unthrottled(|| drop(shared));
+            shared.throttle.clone().unthrottled(|| {
+                threads.into_iter().for_each(|thread| drop(thread.join()));
+                drop(shared);
+            });
             // The receiver is gone if closing timed out.
             let _ = closed.send(());
         };
@@ -215,11 +227,11 @@ impl FjallEngine {
         let watch = aborts::watch(dir).map_err(unusable)?.map_err(damaged)?;
         check::check(dir).map_err(unusable)?.map_err(damaged)?;
         catch_open_panic(dir, || {
-            let throttle =
-                Throttle::new((options.cache_bytes / CACHE_PER_COMPACTION).min(MAX_COMPACTIONS));
+            let options = options.for_volume(dir);
+            let throttle = Throttle::default();
             let load = || -> ::fjall::Result<_> {
                 let (database, keyspace, findings) = open_database(dir, options, &throttle)?;
-                let tree = database.snapshot();
+                let tree = Arc::new(database.snapshot());
                 let numbers = BatchNumbers::read(&keyspace, &tree)?;
                 Ok((database, keyspace, findings, tree, numbers))
             };
@@ -231,13 +243,15 @@ impl FjallEngine {
                 }
                 _ => Err(error),
             });
+            let is_restored = restore_strategy(dir, options, loaded.is_ok());
             let (database, keyspace, findings, tree, numbers) =
                 loaded.map_err(|error| open_error(dir, &error))?;
             let numbers = numbers.map_err(damaged)?;
             let shared = Arc::new(Shared {
+                snapshots: Mutex::new(vec![Arc::downgrade(&tree)]),
                 latest: RwLock::new(Latest {
                     buffer: Buffer::default(),
-                    tree: Arc::new(tree),
+                    tree,
                     gaps: Arc::default(),
                     resident: None,
                 }),
@@ -248,14 +262,14 @@ impl FjallEngine {
                 seeks: Overlap::new(options.max_helpers()),
                 hung_reads: HungReads::default(),
                 control: Arc::new(WriterControl::default()),
-                activity: Activity::default(),
+                status: Status::default(),
+                compacting: Mutex::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
                 flushed_bytes: AtomicU64::new(0),
                 throttle,
                 shrinker: Shrinker::default(),
                 export_tables: Mutex::default(),
-                memtable_bytes: options.memtable_bytes,
-                table_bytes: options.table_bytes(),
+                options,
                 generation_bytes: options.generation_bytes(),
                 dir: dir.to_owned(),
                 findings,
@@ -267,12 +281,41 @@ impl FjallEngine {
             }
             let threads = writer::start(&shared, numbers).map_err(unusable)?.into();
             let mut closing = CloseGuard { shared: Some(Arc::clone(&shared)), threads };
-            let reclaimer = Reclaimer::new(&shared, options);
-            let reclaiming = annulus_runtime::threads::spawn("engine reclaim", || reclaimer.run());
-            closing.threads.push(reclaiming.map_err(unusable)?);
+            let compactor = Compactor::new(&shared);
+            let compacting = annulus_runtime::threads::spawn("engine compact", move || {
+                compactor.run(is_restored)
+            });
+            closing.threads.push(compacting.map_err(unusable)?);
             Ok(Self { shared, _close_guard: closing })
         })
     }
+
+    /// Flushes everything and rewrites all tables, regardless of the free space. This gives tests a known layout.
+    #[doc(hidden)]
+    pub fn reclaim_space(&self) -> Result<(), EngineError> {
+        let shared = &self.shared;
+        shared.flush()?;
+        let rewrite = || {
+            let _only_compaction = shared.compacting.lock();
+            shared.keyspace.tree.major_compact(shared.options.table_bytes(), shared.gc_watermark())
+        };
+        shared
+            .throttle
+            .unthrottled(rewrite)
+            .map_err(|error| shared.reclaim_failed(&error.into()))?;
+        shared.flush()
+    }
+}
+
+/// Undoes the parking of fjall's strategy on disk, also after a failed start. Returns whether it succeeded.
+fn restore_strategy(dir: &Path, options: FjallOptions, is_open: bool) -> bool {
+    let lock = if is_open { Ok(None) } else { journal::lock(dir) };
+    let Ok(_lock) = lock else { return false };
+    let restored = layout::restore_stored(dir, options);
+    if let Err(error) = &restored {
+        tracing::warn!(%error, "could not yet store the engine's options for earlier releases; do not downgrade");
+    }
+    restored.is_ok()
 }
 
 fn open_database(
@@ -283,9 +326,9 @@ fn open_database(
     let lock = journal::lock(dir)?;
     let findings = Findings::open(dir)?;
     journal::seal(dir)?;
-    if let Err(error) = layout::update_stored(dir, options.memtable_bytes) {
+    if let Err(error) = layout::park_stored(dir, options) {
         // The old options still work, and fjall reports corruption when it opens the same files.
-        tracing::warn!(%error, "could not update the engine's table options");
+        tracing::warn!(%error, "could not update the engine's options, so it may sweep no tables until it is restarted");
     }
     drop(lock);
     let filter: Arc<dyn Factory> = Arc::new(throttle.clone());
@@ -296,9 +339,8 @@ fn open_database(
         .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
         .max_cached_files(Some(MAX_OPEN_TABLES))
         .open()?;
-    let keyspace = database.keyspace(KEYSPACE, || {
-        layout::create_options(options.memtable_bytes, options.table_bytes())
-    })?;
+    let keyspace =
+        database.keyspace(KEYSPACE, || layout::create_options(options.memtable_bytes))?;
     throttle.sample(&keyspace);
     if findings.all().iter().any(|damage| damage.overlaps(&numbers::range())) {
         numbers::clear(&database, &keyspace)?;
@@ -430,21 +472,6 @@ impl Engine for FjallEngine {
         persisted.map_err(|error| EngineError::failed("sync its journal", error))
     }
 
-    fn reclaim_space(&self) -> Result<(), EngineError> {
-        if self.shared.findings.has_bad_table() {
-            return Err(EngineError::failed("reclaim space", "a table is corrupt"));
-        }
-        self.shared.flush()?;
-        if !self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))? {
-            return Err(EngineError::failed(
-                "reclaim space",
-                "the remaining data does not fit in the free space",
-            ));
-        }
-        // fjall deletes the files of replaced tables on its next flush.
-        self.shared.flush()
-    }
-
     fn compaction_bytes(&self) -> u64 {
         shrink::replaced_bytes(&self.shared.keyspace)
     }
@@ -495,6 +522,9 @@ impl Engine for FjallEngine {
         EngineStats {
             bytes: self.shared.disk_bytes.load(Ordering::Relaxed),
             uncompacted_runs: self.shared.throttle.runs() as u64,
+            dead_bytes: *self.shared.status.dead_bytes.lock(),
+            sweeps: self.shared.status.sweeps.load(Ordering::Relaxed),
+            is_compaction_deferred: self.shared.status.is_deferred.load(Ordering::Relaxed),
         }
     }
 }

@@ -99,6 +99,12 @@ pub struct EngineStats {
     pub bytes: u64,
     /// Sorted runs in level 0 that wait for compaction. Always 0 for an engine without levels.
     pub uncompacted_runs: u64,
+    /// The estimated part of `bytes` that belongs to deleted and overwritten rows, if the engine can tell.
+    pub dead_bytes: Option<u64>,
+    /// The sweeps that have dropped tables since the engine opened.
+    pub sweeps: u64,
+    /// Whether a compaction is due but does not fit in the free space. Writes stall at 24 `uncompacted_runs`.
+    pub is_compaction_deferred: bool,
 }
 
 /// A corrupt part of one of the engine's files (E7).
@@ -202,14 +208,6 @@ pub trait Engine: Send + Sync + Debug {
     /// Returns once all earlier batches would survive a power loss, as far as the engine can guarantee. See
     /// [`Engine::is_crash_safe`] for whether to rely on that (E1).
     fn make_durable(&self) -> Result<(), EngineError>;
-
-    /// Flushes pending writes and frees the space of deleted and overwritten rows, for use when the disk is nearly
-    /// full. This is slow and temporarily needs free space about the size of the live data.
-    ///
-    /// An engine that reclaims space promptly by itself need not implement it.
-    fn reclaim_space(&self) -> Result<(), EngineError> {
-        Ok(())
-    }
 
     /// The disk space that compactions hold only until they have finished. Blocks on the disk.
     fn compaction_bytes(&self) -> u64 {

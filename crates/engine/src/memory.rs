@@ -129,7 +129,7 @@ impl Engine for MemoryEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats { bytes: self.state.read().bytes as u64, uncompacted_runs: 0 }
+        EngineStats { bytes: self.state.read().bytes as u64, ..EngineStats::default() }
     }
 }
 

@@ -27,6 +27,9 @@
 //!
 //! Failures: sled errors are propagated, and sled stops by itself. Only the directory lock is retried, for one second,
 //! because sled releases it only when the background threads of an earlier instance have finished.
+//!
+//! Writes can take four times as long as with fjall on busy CPUs, probably because sled's I/O threads preempt the holder
+//! of the lock under which all groups apply their entries.
 
 mod checksum;
 mod undo_log;
@@ -291,7 +294,10 @@ impl Engine for SledEngine {
 
     fn stats(&self) -> EngineStats {
         // If the directory cannot be listed, the next batch reports the error.
-        EngineStats { bytes: self.shared.database.size_on_disk().unwrap_or(0), uncompacted_runs: 0 }
+        EngineStats {
+            bytes: self.shared.database.size_on_disk().unwrap_or(0),
+            ..EngineStats::default()
+        }
     }
 }
 

@@ -140,6 +140,8 @@ pub struct ShardView {
     pub leader: Option<u32>,
     pub revision: u64,
     pub bytes: u64,
+    /// The size of the watch history, if the node reports it.
+    pub history_bytes: Option<u64>,
     pub keys: u64,
     pub replicas: Vec<MemberView>,
 }
@@ -382,6 +384,7 @@ impl<'a> Cluster<'a> {
             leader,
             revision: state.map_or(0, |state| state.revision),
             bytes: state.map_or(0, |state| state.bytes),
+            history_bytes: state.and_then(|state| state.history_bytes),
             keys: state.map_or(0, |state| state.keys),
             replicas: group.map(|group| self.members(group)).unwrap_or_default(),
         }

@@ -45,6 +45,7 @@ pub fn reply() -> v1::StatusReply {
             epoch: 1,
             keys: 7,
             bytes: 70,
+            history_bytes: Some(30),
             has_restore_marker: (shard == 0).then_some(false),
             standby: None,
         });
@@ -55,6 +56,8 @@ pub fn reply() -> v1::StatusReply {
             engine_bytes: 1000 * u64::from(id),
             disk_free_bytes: 5000,
             wal_bytes: 1,
+            dead_bytes: Some(200),
+            is_compaction_deferred: Some(false),
             is_disk_full: Some(false),
             wanted_voters: None,
             placement: None,

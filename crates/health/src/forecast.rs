@@ -9,6 +9,7 @@
 //!   import or deletion, which affects the pairs of one day, is outvoted.
 //! - The median of the recent pairs counts if it is higher than the week's. A faster rate thus shows within three days,
 //!   and a quiet weekend does not hide the growth of the working days.
+//! - Watch history takes room, but is not growth, because its size is limited.
 //! - With too few such pairs there are no figures, only the time that is still needed.
 
 use annulus_proto::v1;
@@ -37,6 +38,8 @@ pub struct DiskUse {
     pub shards: Vec<u64>,
     /// The size of their keys and values.
     pub live_bytes: u64,
+    /// The size of their watch history.
+    pub history_bytes: u64,
     /// The disk space that they take.
     pub stored_bytes: u64,
     /// The disk space that they may take before the node rejects writes.
@@ -74,8 +77,14 @@ pub fn record_sizes(
     let sizes: Option<Vec<u64>> = newest.into_iter().map(|copy| Some(copy?.2)).collect();
     let Some(shard_bytes) = sizes.filter(|sizes| !sizes.is_empty()) else { return false };
     history.samples.retain(|it| is_current(it, now_ms) && hour(it) != now_ms / HOUR_MS);
-    let DiskUse { live_bytes, stored_bytes, .. } = *disk;
-    history.samples.push(v1::SizeSample { at_ms: now_ms, shard_bytes, live_bytes, stored_bytes });
+    let DiskUse { live_bytes, history_bytes, stored_bytes, .. } = *disk;
+    history.samples.push(v1::SizeSample {
+        at_ms: now_ms,
+        shard_bytes,
+        live_bytes,
+        history_bytes,
+        stored_bytes,
+    });
     true
 }
 
@@ -115,17 +124,20 @@ pub fn forecast_disk(history: &v1::SizeHistory, disk: &DiskUse, now_ms: u64) -> 
         let recent = median(rates.clone().rev().take(RECENT_PAIRS)).unwrap_or_default();
         median(rates).unwrap_or_default().max(recent)
     };
-    // The typical cost of a live byte, whatever garbage the engine holds at the moment.
-    let measurable = samples.iter().filter(|it| it.live_bytes >= MIN_MEASURABLE_BYTES);
-    let cost = median(measurable.map(|it| it.stored_bytes as f64 / it.live_bytes as f64));
+    // The typical cost of a byte of data or history, whatever garbage the engine holds at the moment.
+    let held = |sample: &v1::SizeSample| sample.live_bytes + sample.history_bytes;
+    let measurable = samples.iter().filter(|sample| held(sample) >= MIN_MEASURABLE_BYTES);
+    let cost = median(measurable.map(|sample| sample.stored_bytes as f64 / held(sample) as f64));
     let cost = cost.unwrap_or(1.0);
+    // The history counts at its own size, because samples of older releases include it in the cost.
+    let used_bytes = (disk.live_bytes as f64 * cost) as u64 + disk.history_bytes;
     v1::DiskForecast {
         missing_hours: 0,
         history_hours,
         data_bytes_per_day: per_day(&total) as i64,
         data_change_bytes: (total(last) - total(first)) as i64,
         disk_bytes_per_day: (per_day(&own) * cost) as i64,
-        room_bytes: disk.limit_bytes.saturating_sub((disk.live_bytes as f64 * cost) as u64),
+        room_bytes: disk.limit_bytes.saturating_sub(used_bytes),
     }
 }
 

@@ -7,7 +7,7 @@
 //! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full,
 //! `standby` how old a standby's data is, `backup_log` how old the log is, and `quotas` which prefixes are full.
 //! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
-//! copies do not fit, and `balance` which sizes and loads are uneven.
+//! copies do not fit, `storage` how each disk is used, and `balance` which sizes and loads are uneven.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -43,6 +43,7 @@ mod shard_count;
 mod shortage;
 mod space;
 mod standby;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -69,3 +70,4 @@ pub use crate::setup::memory_shortage;
 pub use crate::shard_count::{too_few_shards, too_large_shards};
 pub use crate::shortage::{ADD_SPACE, Purpose};
 pub use crate::standby::standby_status;
+pub use crate::storage::NodeStorage;

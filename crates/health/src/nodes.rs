@@ -7,6 +7,7 @@ use annulus_text::units::human_bytes;
 
 use crate::finding::Finding;
 use crate::sample::{Sample, Space, percent};
+use crate::storage::deferred_compaction;
 use crate::text::{millis, name_nodes};
 
 /// A disk is slow above this sync latency, if it is also [`SLOW_FACTOR`] times slower than the others.
@@ -30,6 +31,7 @@ pub fn check(sample: &Sample) -> Vec<Finding> {
         findings.extend(open_files(id, node));
     }
     findings.extend(sample.all_reported().filter_map(|(id, _)| full_disk(id, sample.space(id)?)));
+    findings.extend(sample.all_reported().filter_map(|(id, node)| deferred_compaction(id, node)));
     findings.extend(mixed_versions(sample));
     findings
 }
@@ -95,8 +97,8 @@ fn full_disk(id: u32, Space { used, free, total }: Space) -> Option<Finding> {
     (is_low || percent(used, used + free) >= MAX_USE_PERCENT).then(|| {
         let (free, used) = (human_bytes(free), human_bytes(used));
         let problem = format!("The disk of node {id} is nearly full: {free} is free, and the node uses {used}.");
-        let action = "Enlarge the disk or remove other programs' files. Deleting keys and adding nodes also help, \
-            but the engine frees that space promptly only if the node's remaining data fits in its free space.";
+        let action = "Enlarge the disk, remove other programs' files, delete keys or add nodes. The node frees the \
+            space of deleted and moved data by itself.";
         Finding::new("low-disk-space", Some(id), problem, action).critical_if(is_low)
     })
 }

@@ -10,6 +10,7 @@ use crate::evidence::Evidence;
 use crate::finding::{Advice, Finding, Verdict};
 use crate::forecast::Capacity;
 use crate::sample::Sample;
+use crate::storage::NodeStorage;
 use crate::text::name_nodes;
 use crate::{balance, clocks, data, flags, groups, nodes, quotas, shard_count, space};
 
@@ -22,6 +23,7 @@ pub struct Report {
     /// Critical findings first.
     pub findings: Vec<Finding>,
     pub advice: Vec<Advice>,
+    pub storage: Vec<NodeStorage>,
     pub capacity: Capacity,
     pub backup_log: BackupLog,
     /// The checks that could not run, with the reasons.
@@ -63,6 +65,7 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
         verdict,
         headline: headline(verdict, &findings, &cluster),
         advice,
+        storage: NodeStorage::of_all(last, &cluster),
         capacity: forecast,
         backup_log,
         skipped: recent.iter().map(unconfirmed).chain(skipped(evidence, last, &cluster)).collect(),

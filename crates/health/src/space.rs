@@ -31,8 +31,7 @@ pub fn repair_outlook(sample: &Sample) -> &'static str {
     }
 }
 
-/// The action for a full disk. It empties the node before lowering its weight, because the engine frees the space of
-/// moved replicas promptly only if the remaining data fits in the free space.
+/// The action for a full disk.
 pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
     let enlarge =
         "Enlarge the disk or remove other programs' files, and writes resume by themselves.";
@@ -57,11 +56,10 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
     };
     let half_weight = f64::from(info.weight.div_ceil(2)) / 100.0;
     format!(
-        "{enlarge} Otherwise {join}run `kvctl node drain {id}` and `kvctl moves --wait`. Once the node is empty and \
-            has space again, give it a smaller share with `kvctl node weight {id} {half_weight}`, \
-            `kvctl rebalance plan`, `kvctl rebalance apply ID` with the plan's id, and `kvctl node undrain {id}`. \
-            Do so for every full node, because a group accepts writes only if most of its nodes have space. \
-            Deleting keys frees space promptly only if the remaining data fits in the free space."
+        "{enlarge} Deleting keys frees space too. Otherwise {join}run `kvctl moves --wait`, and give node {id} a \
+            smaller share with `kvctl node weight {id} {half_weight}`, `kvctl rebalance plan` and \
+            `kvctl rebalance apply ID` with the plan's id. Do so for every full node, because a group accepts writes \
+            only if most of its nodes have space."
     )
 }
 

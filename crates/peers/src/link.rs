@@ -154,8 +154,8 @@ pub struct Link {
     up: AtomicBool,
     /// The peer's capabilities. Cleared on disconnect, because the peer may restart with another release.
     capabilities: Mutex<Option<Capabilities>>,
-    /// Whether the peer last reported low disk space.
-    is_short_of_disk: AtomicBool,
+    /// The disk space that the peer last reported.
+    space: Mutex<v1::NodeSpace>,
     /// Whether a rejection has been logged since the link was last up.
     is_rejection_logged: AtomicBool,
     /// The number of frames sent, for metrics.
@@ -194,7 +194,7 @@ impl Link {
             broken: AtomicBool::new(false),
             up: AtomicBool::new(false),
             capabilities: Mutex::new(None),
-            is_short_of_disk: AtomicBool::new(false),
+            space: Mutex::default(),
             is_rejection_logged: AtomicBool::new(false),
             frames: Arc::default(),
         });
@@ -216,9 +216,9 @@ impl Link {
         *self.capabilities.lock()
     }
 
-    /// Returns whether the peer's disk is nearly full. Always false while the link is down.
-    pub(crate) fn is_short_of_disk(&self) -> bool {
-        self.is_up() && self.is_short_of_disk.load(Ordering::Relaxed)
+    /// Returns the peer's disk space, or `None` while the link is down.
+    pub(crate) fn space(&self) -> Option<v1::NodeSpace> {
+        self.is_up().then(|| *self.space.lock())
     }
 
     pub(crate) fn frames(&self) -> u64 {
@@ -497,7 +497,11 @@ impl Link {
             (BootReport::from_ping(incarnation, &about), ManagerEpoch::from_ping(&about));
         let capabilities = Capabilities::from(&about);
         let other_lease = self.options.lease_mismatch(self.peer, about.lease_ms);
-        let is_short_of_disk = about.is_short_of_disk;
+        let space = v1::NodeSpace {
+            free_bytes: about.disk_free_bytes,
+            reserve_bytes: about.disk_reserve_bytes,
+            is_full: about.is_short_of_disk,
+        };
         let Some(info) = about.info.map(NodeInfo::from) else { return Ok(false) };
         if info.id != self.peer {
             return Err(CloseReason::Broken("another node answered at this address"));
@@ -514,7 +518,7 @@ impl Link {
                 self.options.observe_epoch(epoch);
                 self.book.record_self_reported(info);
                 *self.capabilities.lock() = Some(capabilities);
-                self.is_short_of_disk.store(is_short_of_disk, Ordering::Relaxed);
+                *self.space.lock() = space;
                 let took_us = now.0.saturating_sub(sent_at.0);
                 let smoothed_us = (self.round_trip_us.load(Ordering::Relaxed) * 7 + took_us) / 8;
                 self.round_trip_us.store(smoothed_us.min(took_us), Ordering::Relaxed);

@@ -194,7 +194,17 @@ impl Links {
         if node == self.options.info.id {
             return self.options.is_short_of_disk();
         }
-        self.links.lock().get(&node).is_some_and(|link| link.is_short_of_disk())
+        self.space(node).is_some_and(|space| space.is_full)
+    }
+
+    /// Returns the disk space of `node`, which may be the local node, or `None` while its link is down. Both sizes are
+    /// 0 if the node has not reported them.
+    #[must_use]
+    pub fn space(&self, node: NodeId) -> Option<v1::NodeSpace> {
+        if node == self.options.info.id {
+            return Some(self.options.space());
+        }
+        self.links.lock().get(&node)?.space()
     }
 
     /// Returns the capabilities of `node`, which may be the local node, or `None` while its link is down.

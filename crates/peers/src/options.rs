@@ -9,6 +9,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_types::{ClusterId, NodeId, NodeInfo};
 use annulus_wal::{Position, Wal};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::frames::Sender;
@@ -127,6 +128,8 @@ pub struct Options {
     epochs: Arc<Epochs>,
     /// Whether this node's disk is nearly full, shared by all clones.
     is_short_of_disk: Arc<AtomicBool>,
+    /// The latest measurement of this node's disk, shared by all clones.
+    space: Arc<Mutex<v1::NodeSpace>>,
 }
 
 impl Options {
@@ -159,6 +162,7 @@ impl Options {
             connect_timeout: Duration::from_millis(1_500).max(timing.lease * 2),
             epochs: Arc::default(),
             is_short_of_disk: Arc::default(),
+            space: Arc::default(),
         }
     }
 
@@ -183,6 +187,15 @@ impl Options {
 
     pub fn set_short_of_disk(&self, is_short: bool) {
         self.is_short_of_disk.store(is_short, Ordering::Relaxed);
+    }
+
+    pub(crate) fn space(&self) -> v1::NodeSpace {
+        *self.space.lock()
+    }
+
+    /// Sets the disk space that this node reports to its peers.
+    pub fn set_space(&self, space: v1::NodeSpace) {
+        *self.space.lock() = space;
     }
 
     /// Advances to this manager epoch, ignoring an earlier one. The caller must have persisted it.
@@ -224,6 +237,7 @@ impl Options {
     pub fn ping(&self, wal: &Wal) -> v1::Ping {
         let to_wire = |Position { segment, offset }| v1::LogPosition { segment, offset };
         let ManagerEpoch { era, incarnation } = self.epochs.own();
+        let space = self.space();
         v1::Ping {
             boot_counter: self.boot.0,
             boot_id: self.boot.1,
@@ -236,6 +250,8 @@ impl Options {
             machine_version: self.capabilities.machine_version.into(),
             features: self.capabilities.features,
             is_short_of_disk: self.is_short_of_disk(),
+            disk_free_bytes: space.free_bytes,
+            disk_reserve_bytes: space.reserve_bytes,
             ..Default::default()
         }
     }

@@ -369,9 +369,10 @@ impl Host {
         self.disk_limits.set_disk_space(space);
     }
 
-    /// Sets the free space that the copies of moves must leave (N4).
+    /// Sets the free space that the copies of moves must leave. It also bounds the log on a tight disk (N4).
     pub fn set_disk_reserve(&self, bytes: u64) {
         self.stores.snapshots.set_reserve_bytes(bytes);
+        self.disk_limits.set_reserve_bytes(bytes);
     }
 
     /// Whether this node has only its reserve left, or less.

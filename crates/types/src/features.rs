@@ -66,3 +66,8 @@ pub const COUNTING_VERSION: u16 = 5;
 pub const BALANCE_VERSION: u16 = 6;
 /// A history row holds several small commits.
 pub const PACKED_HISTORY_VERSION: u16 = 6;
+
+// Version 7
+
+/// The operation `TrimHistory`, with which a leader shortens the history while a disk is nearly full.
+pub const TRIM_HISTORY_VERSION: u16 = 7;

@@ -216,6 +216,11 @@ impl Store {
         }
     }
 
+    /// The free space on the log's disk, or `u64::MAX` if it is unknown.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.directory.disk.space(&self.directory.dir).map_or(u64::MAX, |space| space.free)
+    }
+
     /// The numbers of all segment files, newest first.
     pub(crate) fn numbers(&self) -> Result<Vec<u64>, WalError> {
         let names =

@@ -22,6 +22,7 @@ const STEP_BYTES: u64 = 4 << 20;
 
 /// The writer's handle to the preallocation thread.
 pub(crate) struct Spare {
+    disk: Arc<dyn Disk>,
     path: PathBuf,
     /// Closed on drop, which stops the thread.
     requests: Option<SyncSender<u64>>,
@@ -36,9 +37,10 @@ impl Spare {
         let path = dir.join(NAME);
         let ((requests, lengths), (created, ready)) = (sync_channel::<u64>(1), sync_channel(1));
         let target = path.clone();
+        let thread_disk = Arc::clone(&disk);
         let thread = threads::spawn("wal spare", move || {
             for len in lengths {
-                let outcome = make(disk.as_ref(), &target, len);
+                let outcome = make(thread_disk.as_ref(), &target, len);
                 if let Err(error) = &outcome {
                     tracing::debug!(%error, "could not preallocate a log segment");
                 }
@@ -49,6 +51,7 @@ impl Spare {
             }
         })?;
         Ok(Self {
+            disk,
             path,
             requests: Some(requests),
             ready,
@@ -64,10 +67,15 @@ impl Spare {
         self.is_requested = self.is_requested || requests();
     }
 
-    /// Returns the file's path, if it is ready and has this length.
+    /// Returns the file's path, if it is ready and has this length. A file of another length is removed, because
+    /// the segment may fit only in its space.
     pub(crate) fn take(&mut self, len: u64) -> Option<&Path> {
         let created = self.ready.try_recv().ok()?;
         self.is_requested = false;
+        if created != len {
+            // There is no file if the preallocation failed.
+            let _ = self.disk.remove_file(&self.path);
+        }
         (created == len).then_some(&self.path)
     }
 }

@@ -34,12 +34,15 @@ use crate::{Completion, WalError};
 const MAX_RECYCLABLE: usize = 1;
 /// One step removes at most this many segments, so that purging a long log does not look like a hung disk.
 const MAX_REMOVALS: usize = 16;
+/// A new segment takes at most this fraction of the free space (1/16), but does not shrink below `SHORT_SEGMENT_BYTES`.
+const FREE_SPACE_DIVISOR: u64 = 16;
+const SHORT_SEGMENT_BYTES: u64 = 256 << 10;
 
 /// Writes the log. Each [`crate::Wal`] has exactly one writer.
 pub struct Writer {
     shared: Arc<Shared>,
     store: Store,
-    /// The size of a segment, unless a batch needs a larger one.
+    /// The size of a segment, unless a batch needs a larger one or the disk is nearly full.
     segment_bytes: u64,
     /// The hard state as written.
     ledger: Ledger,
@@ -245,19 +248,32 @@ impl Writer {
     /// Requests preallocation of the next segment, unless an old one can be recycled.
     fn preallocate_next(&mut self) {
         if self.sealed.range(..self.needed_from).next().is_none() {
-            self.store.preallocate(self.segment_bytes);
+            self.store.preallocate(self.next_segment_bytes());
         }
+    }
+
+    /// Segments shrink with the free space, so that a nearly full disk still has room for starts and deletions.
+    fn next_segment_bytes(&self) -> u64 {
+        let limit = (self.store.free_bytes() / FREE_SPACE_DIVISOR).max(SHORT_SEGMENT_BYTES);
+        // A power of two rarely changes, so short segments are recycled too.
+        if limit < self.segment_bytes { 1 << limit.ilog2() } else { self.segment_bytes }
     }
 
     fn roll(&mut self, len: u64) -> Result<Arc<Segment>, WalError> {
         let number = self.next_number;
-        let len = len.max(self.segment_bytes);
+        let len = len.max(self.next_segment_bytes());
         let segment = match self.sealed.first_entry() {
             Some(oldest) if *oldest.key() < self.needed_from && oldest.get().len == len => {
                 let (old, segment) = oldest.remove_entry();
                 self.shared.forget_segment(old);
                 self.shared.count(|stats| stats.recycled += 1);
                 self.store.recycle(&segment, self.version, number)?
+            }
+            Some(oldest) if *oldest.key() < self.needed_from && len < self.segment_bytes => {
+                // The new segment may fit only in the space of the obsolete one.
+                let (old, _) = oldest.remove_entry();
+                self.remove(old)?;
+                self.store.create(self.version, number, len)?
             }
             _ => self.store.create(self.version, number, len)?,
         };

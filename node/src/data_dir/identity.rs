@@ -23,6 +23,8 @@ use annulus_runtime::disk::{create_dir_durably, read_file, replace_file};
 use annulus_runtime::{Disk, DiskLock, Env};
 use annulus_types::{ClusterId, Error, NodeId};
 
+use super::ballast;
+
 const COPIES: [&str; 2] = ["identity.0", "identity.1"];
 const VERSION: u8 = 1;
 const BYTES: usize = 49;
@@ -184,6 +186,9 @@ impl DataDir {
             Err(error) => return Err(error.into()),
         };
         let stored = Self::read_identity(disk.as_ref(), dir, node, weaken)?;
+        if let Ok(space) = disk.space(dir) {
+            ballast::release_if_needed(disk.as_ref(), dir, space.free)?;
+        }
         let mut identity = stored.unwrap_or_else(|| Identity {
             cluster: ClusterId::default(),
             node,

@@ -82,18 +82,19 @@ impl Forecaster {
         let all = store.shards.all();
         let heads = all.iter().filter_map(|shard| store.shards.head(shard).ok().flatten());
         let live_bytes: u64 = heads.map(|head| head.bytes).sum();
+        let history_bytes: u64 = all.iter().map(|shard| store.shards.history_bytes(shard)).sum();
         // The checkpoint files of sled and of the memory engine are a copy of the data.
         let stored_bytes = match options.engine {
             EngineKind::Fjall => store.engine.stats().bytes,
-            EngineKind::Sled => store.engine.stats().bytes + live_bytes,
-            EngineKind::Memory => live_bytes,
+            EngineKind::Sled => store.engine.stats().bytes + live_bytes + history_bytes,
+            EngineKind::Memory => live_bytes + history_bytes,
         };
-        // The log's present size does not matter, because a nearly full node limits it to a quarter of its budget.
+        // The log's present size does not matter, because a nearly full node shortens it.
         let log_bytes = view.opening_host().map_or(0, |host| host.wal().stats().bytes_on_disk);
         let reserve = space::reserve(options, disk.total);
         let usable = if disk.free < reserve { 0 } else { disk.free + log_bytes + stored_bytes };
-        let limit_bytes = usable.saturating_sub(reserve + options.log_budget / 4);
+        let limit_bytes = usable.saturating_sub(reserve + options.log_budget.min(reserve) / 4);
         let shards = all.iter().map(|shard| shard.id.0).collect();
-        Some(DiskUse { shards, live_bytes, stored_bytes, limit_bytes })
+        Some(DiskUse { shards, live_bytes, history_bytes, stored_bytes, limit_bytes })
     }
 }

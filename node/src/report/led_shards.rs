@@ -51,6 +51,7 @@ impl ShardMeter {
             {
                 led.shards.push(shard.id.0);
                 led.bytes.push(head.bytes);
+                led.history_bytes.push(shards.history_bytes(shard));
                 led.requests.push(total - previous);
             }
         }

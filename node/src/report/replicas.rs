@@ -63,7 +63,7 @@ impl ReplicaReporter {
         let is_cut_off = group.staleness_bound_us().is_none_or(|age_us| age_us > 1_000_000);
         let shards = self.store.shard_epochs(status.group);
         let mut live_bytes = 0;
-        let mut min_snapshot_bytes = 0;
+        let mut min_snapshot_bytes = self.store.shards.group_history_bytes(status.group);
         for hosted in &shards {
             if let Some(head) = self.store.shards.cached_head(status.group, ShardId(hosted.shard)) {
                 live_bytes += head.bytes;

@@ -156,17 +156,21 @@ impl StatusReporter {
                     epoch: head.epoch.0,
                     keys: head.keys,
                     bytes: head.bytes,
+                    history_bytes: Some(self.store.shards.history_bytes(shard)),
                     has_restore_marker,
                     standby: standby.flatten(),
                 })
             })
             .collect();
         let space = self.local.env.disk.space(&self.local.options.data_dir);
+        let engine = self.store.engine.stats();
         v1::NodeStatus {
             info: Some((&self.local.info).into()),
             replicas,
             shards,
-            engine_bytes: self.store.engine.stats().bytes,
+            engine_bytes: engine.bytes,
+            dead_bytes: engine.dead_bytes,
+            is_compaction_deferred: Some(engine.is_compaction_deferred),
             disk_free_bytes: space.map_or(0, |space| space.free),
             is_disk_full: host.as_deref().map(Host::is_short_of_disk),
             wanted_voters: self.view.manager().and_then(|manager| manager.wanted_voters()),

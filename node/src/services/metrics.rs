@@ -43,7 +43,12 @@ impl Metrics {
         let samples = Samples(Registry::new());
         let own = in_place(|| self.diagnostics.own());
         samples.node(&local.info, &self.readiness, &self.peer_connections, &own)?;
-        samples.storage(&local.options, view, &self.store, &own)?;
+        samples.storage(&local.options, view, &own)?;
+        samples.engine(&self.store)?;
+        // A starting node has not loaded all of its shards yet.
+        if view.host().is_some() {
+            in_place(|| samples.shards(&self.store))?;
+        }
         own.forecast.map_or(Ok(()), |forecast| samples.forecast(&forecast))?;
         samples.process(&own)?;
         samples.security(&local.options, &self.authority)?;
@@ -235,11 +240,9 @@ impl Samples {
         &self,
         options: &Options,
         view: &ClusterView,
-        store: &Store,
         own: &v1::NodeDiagnostics,
     ) -> Result<()> {
-        let engine = store.engine.stats();
-        let wal_bytes = view.host().map_or(0, |host| host.wal().stats().bytes_on_disk);
+        let wal_bytes = view.opening_host().map_or(0, |host| host.wal().stats().bytes_on_disk);
         for (name, help, value) in [
             ("annulus_disk_free_bytes", "Free disk space.", own.disk_free_bytes),
             ("annulus_disk_size_bytes", "Size of the data disk.", own.disk_total_bytes),
@@ -254,17 +257,6 @@ impl Samples {
                 own.has_slow_disk.into(),
             ),
             ("annulus_wal_bytes", "Size of the write-ahead log.", wal_bytes),
-            ("annulus_engine_bytes", "Size of the storage engine.", engine.bytes),
-            (
-                "annulus_engine_write_buffer_bytes",
-                "Applied changes that the engine has yet to write.",
-                store.engine.backlog() as u64,
-            ),
-            (
-                "annulus_engine_compaction_backlog_runs",
-                "Sorted runs in level 0 that wait for compaction.",
-                engine.uncompacted_runs,
-            ),
             (
                 "annulus_corrupt_data_findings",
                 "Files and replicas in which the node has found corruption in the last week.",
@@ -285,6 +277,47 @@ impl Samples {
         }
         let pending_us = own.sync.map_or(0, |sync| sync.pending_us);
         self.seconds("annulus_wal_sync_pending_seconds", "Age of the unfinished sync.", pending_us)
+    }
+
+    fn engine(&self, store: &Store) -> Result<()> {
+        let engine = store.engine.stats();
+        for (name, help, value) in [
+            ("annulus_engine_bytes", "Size of the storage engine.", engine.bytes),
+            (
+                "annulus_engine_write_buffer_bytes",
+                "Applied changes that the engine has yet to write.",
+                store.engine.backlog() as u64,
+            ),
+            (
+                "annulus_engine_compaction_backlog_runs",
+                "Sorted runs in level 0 that wait for compaction.",
+                engine.uncompacted_runs,
+            ),
+            (
+                "annulus_engine_compaction_deferred",
+                "1 if a compaction is due but does not fit in the free space.",
+                engine.is_compaction_deferred.into(),
+            ),
+        ] {
+            self.gauge(name, help, value)?;
+        }
+        if let Some(dead_bytes) = engine.dead_bytes {
+            let help = "Estimated size of the deleted and overwritten rows in the engine.";
+            self.gauge("annulus_engine_dead_bytes", help, dead_bytes)?;
+        }
+        let help = "Sweeps that have dropped tables to free their dead bytes.";
+        self.counter("annulus_engine_sweeps_total", help, engine.sweeps)
+    }
+
+    /// Blocking.
+    fn shards(&self, store: &Store) -> Result<()> {
+        let shards = store.shards.all();
+        let heads = shards.iter().filter_map(|shard| store.shards.head(shard).ok().flatten());
+        let help = "Size of the live keys and values of this node's replicas.";
+        self.gauge("annulus_live_bytes", help, heads.map(|head| head.bytes).sum())?;
+        let history_bytes = shards.iter().map(|shard| store.shards.history_bytes(shard)).sum();
+        let help = "Size of the watch history of this node's replicas.";
+        self.gauge("annulus_history_bytes", help, history_bytes)
     }
 
     fn forecast(&self, forecast: &v1::DiskForecast) -> Result<()> {

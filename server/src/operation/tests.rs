@@ -79,6 +79,10 @@ fn pinned_for_locks_and_watches() -> Vec<(Op, &'static [u8])> {
             Op::GrantLease(GrantLease { token, ttl_ms: 7 }),
             b"\x15\x01\x02\x03\x04\0\0\0\0\0\0\0\x07",
         ),
+        pin(
+            Op::TrimHistory(TrimHistory { token, through: Revision(7) }),
+            b"\x22\x01\x02\x03\x04\0\0\0\0\0\0\0\x07",
+        ),
         pin(Op::ExtendLease(ExtendLease { lease }), b"\x16\0\0\0\x05\0\0\0\0\0\0\0\x06"),
         pin(
             Op::EndLease(EndLease { lease, term: 7, leader: ReplicaId(8) }),

@@ -133,7 +133,7 @@ impl ShardMachine {
         let engine = self.shards.engine.as_ref();
         let visited = agenda.to_visit(named_shards(shards, &steps), at.group_time_ms);
         meter(engine, shards, &steps, entry.batch)?;
-        clean_up(engine, shards, &visited, full_limit, &mut entry)?;
+        clean_up(engine, shards, &visited, &steps, full_limit, &mut entry)?;
         let mut changed = expire_due(engine, shards, &visited, &mut entry)?;
         let mut replies = Vec::with_capacity(if at.needs_replies { steps.len() } else { 0 });
         let mut reply = |it: Outcome| replies.extend(at.needs_replies.then(|| it.encode()));
@@ -355,14 +355,21 @@ fn meter(
     Ok(())
 }
 
-/// Removes old history, subscriptions and leases. None of this takes a revision.
+/// Removes old history, subscriptions and leases, and applies `TrimHistory`. None of this takes a revision.
 fn clean_up(
     engine: &dyn Engine,
     shards: &mut BTreeMap<ShardId, ShardState>,
     visited: &[ShardId],
+    steps: &[DecodedOp],
     max_expiries: usize,
     entry: &mut Entry<'_>,
 ) -> Result<(), EngineError> {
+    let mut trims = BTreeMap::new();
+    for step in steps {
+        if let Some(Op::TrimHistory(trim)) = &step.op {
+            trims.insert(step.shard, trim);
+        }
+    }
     // Expiries add up to `max_expiries` history rows, and mutations up to half as many, so a backlog shrinks.
     let mut allowance = Allowance { rows: 2 * max_expiries, bytes: MAX_TRIMMED_BYTES_PER_ENTRY };
     for shard in visited {
@@ -371,7 +378,9 @@ fn clean_up(
         };
         let now_ms = head.shard_time_ms(entry.group_time_ms);
         allowance.rows -= leases.expire(head.prefix, now_ms, allowance.rows, entry.batch);
-        history.expire(engine, head, now_ms, &mut allowance, entry.batch)?;
+        let trim = trims.get(shard).filter(|trim| head.owns(trim.token));
+        let released = trim.map_or(Revision(0), |trim| trim.through);
+        history.expire(engine, head, now_ms, released, &mut allowance, entry.batch)?;
     }
     Ok(())
 }

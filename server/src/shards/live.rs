@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::{Shard, ShardState, Shards, records};
-use crate::history::{self, Commit, HistoryRead};
+use crate::history::{self, Commit, HistoryRead, HistorySummary};
 use crate::intents::IntentFeed;
 use crate::lease_table::ShardLeases;
 use crate::outcome::Outcome;
@@ -46,9 +46,16 @@ pub(super) type TailSender = watch::Sender<Option<Tail>>;
 
 struct LiveShard {
     tail: Weak<TailSender>,
+    history: Arc<Mutex<HistorySummary>>,
     leases: ShardLeases,
     intents: IntentFeed,
     usage: Arc<Mutex<ShardUsage>>,
+}
+
+impl LiveShard {
+    fn history_summary(&self) -> HistorySummary {
+        if self.tail.strong_count() > 0 { *self.history.lock() } else { HistorySummary::default() }
+    }
 }
 
 #[derive(Default)]
@@ -115,10 +122,11 @@ impl Shards {
     ) {
         let mut shards = self.live.shards.write();
         shards.retain(|_, shard| shard.tail.strong_count() > 0);
-        for ShardState { head, tail, leases, intents, usage, .. } in states {
+        for ShardState { head, tail, history, leases, intents, usage, .. } in states {
             self.removals.record_all(head);
             let shard = LiveShard {
                 tail: Arc::downgrade(tail),
+                history: history.summary(),
                 leases: leases.reader(head),
                 intents: intents.feed(),
                 usage: usage.reader(head),
@@ -170,6 +178,25 @@ impl Shards {
         let shards = self.live.shards.read();
         let live = shards.get(&(shard.group, shard.prefix))?;
         (live.tail.strong_count() > 0).then(|| live.usage.lock().clone())
+    }
+
+    /// The size of a shard's history; 0 if the shard was replaced or has left its group. Never waits for the disk.
+    #[must_use]
+    pub fn history_bytes(&self, shard: &Shard) -> u64 {
+        self.history_summary(shard).head.bytes
+    }
+
+    /// The sum of [`Shards::history_bytes`] over the shards of a group.
+    #[must_use]
+    pub fn group_history_bytes(&self, group: GroupId) -> u64 {
+        let shards = self.live.shards.read();
+        let of_group = shards.range((group, Prefix(0))..).take_while(|((id, _), _)| *id == group);
+        of_group.map(|(_, live)| live.history_summary().head.bytes).sum()
+    }
+
+    pub(crate) fn history_summary(&self, shard: &Shard) -> HistorySummary {
+        let shards = self.live.shards.read();
+        shards.get(&(shard.group, shard.prefix)).map(LiveShard::history_summary).unwrap_or_default()
     }
 
     /// Reads the transactions of a shard; `None` if it was replaced or has left its group.

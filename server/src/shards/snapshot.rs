@@ -50,9 +50,9 @@ pub(super) fn first_rows(shards: &BTreeMap<ShardId, ShardState>) -> Vec<(u64, Ro
     shards.iter().map(|(shard, state)| (shard.0, row(state.head))).collect()
 }
 
-/// A lower bound on the snapshot's size. It counts the data rows, but not the metadata or the reserved rows.
+/// A low estimate of the snapshot's size. It counts the data rows and the history, but no other rows.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
-    shards.values().map(|state| state.head.min_snapshot_bytes()).sum()
+    shards.values().map(|state| state.head.min_snapshot_bytes() + state.history.bytes()).sum()
 }
 
 impl ShardHead {

@@ -5,6 +5,9 @@
 //!
 //! A broadcast waits neither for a member nor for memory, and reports no errors. It dismisses its members instead. Each
 //! then reads for itself, and so meets the shortage or error if that concerns it.
+//!
+//! The watchers of one Rust client also share one copy of each event on the network. A watch from Python or stock stubs
+//! shares it only as far as the node that it contacts, which encodes a reply for each watch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::cursor::Filter;
 use super::listeners::{Interest, Listeners};
+use crate::history::HistorySummary;
 use crate::kv::Readers;
 use crate::operation::{Op, Subscribe};
 use crate::outcome::Outcome;
@@ -72,6 +73,15 @@ pub(super) struct Listener {
 impl Feeds {
     pub(super) fn new(blocking: Blocking) -> Self {
         Self { readers: Arc::new(Readers::for_scans(blocking)), by_shard: Mutex::default() }
+    }
+
+    /// The revision up to which no reader needs the history of `shard`.
+    pub(super) fn unneeded_through(&self, shard: ShardId, history: &HistorySummary) -> Revision {
+        let feed = self.by_shard.lock().get(&shard).and_then(Weak::upgrade);
+        match feed {
+            Some(feed) => feed.state.lock().listeners.unneeded_through(history),
+            None => Listeners::default().unneeded_through(history),
+        }
     }
 
     /// Registers a listener, and starts the shard's feed if necessary.

@@ -15,7 +15,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 
 use super::cursor::Filter;
-use crate::history::HistoryRead;
+use crate::history::{HistoryRead, HistorySummary};
 
 /// Tells a part's task that it has work.
 #[derive(Default)]
@@ -96,6 +96,19 @@ impl Listeners {
     pub(super) fn quiet_until(&self, slot: usize) -> Revision {
         let Interest { quiet_until, state, .. } = self.all[slot];
         if state == State::CaughtUp { quiet_until.max(self.through) } else { quiet_until }
+    }
+
+    /// The revision up to which no reader needs the history.
+    pub(super) fn unneeded_through(&self, history: &HistorySummary) -> Revision {
+        // A reader of all keys may be a backup logger, which resumes from its last stored step and not from its cursor.
+        if history.records_all_keys {
+            return Revision(0);
+        }
+        // A broadcast reads for the muted listeners.
+        let cursors = self.by_filter.iter().map(|(_, _, slot)| self.quiet_until(*slot));
+        // A cursor below `trimmed` is lost already, but a listener is at 0 until its first read.
+        let is_valid = |cursor: &Revision| cursor.0 == 0 || *cursor >= history.head.trimmed;
+        cursors.filter(is_valid).min().unwrap_or(Revision(u64::MAX))
     }
 
     pub(super) fn wake(&mut self, slot: usize) {

@@ -67,6 +67,16 @@ impl Observations {
         })
     }
 
+    /// The size of each group's watch history. Empty if the shards are not measured.
+    fn history_bytes(&self, state: &v1::ManagerState) -> BTreeMap<u64, u64> {
+        let sizes = self.measured.iter().flat_map(|measured| &measured.history_bytes);
+        let mut sums: BTreeMap<u64, u64> = BTreeMap::new();
+        for (shard, bytes) in state.shards.iter().zip(sizes) {
+            *sums.entry(shard.group).or_default() += bytes;
+        }
+        sums
+    }
+
     /// Gives the groups their measured sizes, if there are any.
     pub(crate) fn measure(&self, state: &mut v1::ManagerState) {
         let Some(measured) = &self.measured else { return };
@@ -90,6 +100,8 @@ pub struct Work {
     pub replicas_copied: u32,
     /// The live bytes of the copied replicas.
     pub bytes: u64,
+    /// The size of their watch history.
+    pub history_bytes: u64,
     /// The goals that the last plan does not reach.
     pub unmet: Vec<String>,
     /// The steps that the last plan has no disk space for.
@@ -112,7 +124,6 @@ pub(crate) fn converge_within(
     now_ms: u64,
     work: &mut Work,
 ) {
-    let corrupt = &seen.corrupt;
     seen.measure(state);
     if growth::is_enabled(state) && !is_coarse(state, now_ms, WeightSource::Applied) {
         state.growth.iter_mut().for_each(|growth| growth.counts_shards = true);
@@ -123,7 +134,7 @@ pub(crate) fn converge_within(
         counts_shards(state) && is_zoned(nodes_of(state, now_ms, WeightSource::Applied));
     let can_split = growth::is_enabled(state) && seen.split_blocker(state).is_none();
     if takes_two || (can_split && !growth::needed(state, WeightSource::Applied).is_empty()) {
-        apply_plan(state, corrupt, space, now_ms, Priority::Drain, work);
+        apply_plan(state, seen, space, now_ms, Priority::Drain, work);
         // A split needs every voter of its group, so a member that could not be replaced prevents it.
         let is_gone = |member: &v1::MemberRoute| {
             state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
@@ -139,13 +150,13 @@ pub(crate) fn converge_within(
         }
     }
     for _ in 0..MAX_PLANS {
-        if apply_plan(state, corrupt, space, now_ms, Priority::Rebalance, work) {
+        if apply_plan(state, seen, space, now_ms, Priority::Rebalance, work) {
             break;
         }
     }
 }
 
-/// Divides the `sizes` of the groups `before` some splits by the shards' bytes, or else by their number.
+/// Divides the `sizes` of the groups `before` some splits by the shards' data and history, or else by their number.
 fn split_sizes(
     before: &v1::ManagerState,
     after: &v1::ManagerState,
@@ -153,9 +164,9 @@ fn split_sizes(
     sizes: &BTreeMap<GroupId, u64>,
 ) -> BTreeMap<GroupId, u64> {
     let weight = |shard: &v1::ShardRoute| {
-        seen.measured
-            .as_ref()
-            .map_or(1, |measured| 1 + u128::from(measured.bytes[shard.slice as usize]))
+        let Some(measured) = &seen.measured else { return 1 };
+        let index = shard.slice as usize;
+        1 + u128::from(measured.bytes[index]) + u128::from(measured.history_bytes[index])
     };
     let mut totals: BTreeMap<u64, u128> = BTreeMap::new();
     for shard in &before.shards {
@@ -187,10 +198,22 @@ pub(crate) fn node_sizes(
             |group: &&v1::GroupRecord| members_on(group, node.0).any(|member| !member.learner);
         state.groups.iter().filter(is_hosted).map(|group| group.bytes).fold(0, u64::saturating_add)
     };
+    let [old_history, new_history] = [before, after].map(|state| {
+        let histories = seen.history_bytes(state);
+        let mut by_node: BTreeMap<u32, u64> = BTreeMap::new();
+        for group in &state.groups {
+            for voter in group.members.iter().filter(|member| !member.learner) {
+                *by_node.entry(voter.node).or_default() += histories.get(&group.id).unwrap_or(&0);
+            }
+        }
+        by_node
+    });
     let size = |node: PlanNode| v1::WhatIfNode {
         node: node.id.0,
         bytes_before: bytes(before, node.id),
         bytes_after: bytes(after, node.id),
+        history_bytes_before: old_history.get(&node.id.0).copied().unwrap_or(0),
+        history_bytes_after: new_history.get(&node.id.0).copied().unwrap_or(0),
         available_bytes: seen.space.disks.get(&node.id).map(Disk::available_bytes),
         requests_per_second_before: rate(&old_leaders, node.id),
         requests_per_second_after: rate(&new_leaders, node.id),
@@ -212,22 +235,25 @@ pub fn merge_groups(state: &mut v1::ManagerState) -> u32 {
 /// Plans, and applies the steps that are at least as urgent as `until`. Returns `false` if another plan may do more.
 fn apply_plan(
     state: &mut v1::ManagerState,
-    corrupt: &BTreeSet<u64>,
+    seen: &Observations,
     space: &mut Constraints,
     now_ms: u64,
     until: Priority,
     work: &mut Work,
 ) -> bool {
     let nodes = nodes_of(state, now_ms, WeightSource::Applied);
-    let before = groups_of(state, corrupt);
+    let before = groups_of(state, &seen.corrupt);
+    let histories = seen.history_bytes(state);
     let mut plan = plan_steps(state, &nodes, &before, space);
     plan.steps.retain(|step| step.priority <= until);
     space.claim_all(&plan.steps);
     space.last_copies.clear();
     for step in &plan.steps {
         work.moves += 1;
-        work.replicas_copied +=
-            u32::from(matches!(step.kind, StepKind::Replace { to: Some(_), .. }));
+        if let StepKind::Replace { group, to: Some(_), .. } = step.kind {
+            work.replicas_copied += 1;
+            work.history_bytes += histories.get(&group.0).copied().unwrap_or(0);
+        }
         work.bytes = work.bytes.saturating_add(step.bytes);
     }
     for ((record, before), after) in state.groups.iter_mut().zip(&before).zip(plan.apply(&before)) {

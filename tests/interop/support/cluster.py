@@ -9,7 +9,7 @@ from typing import Any
 from .clients import sdk
 from .network import fetch, reserve_ports
 from .nodes import HTTP, PEER, start_command, tls_flags
-from .processes import Process, Result, attempt, kill, run, spawn
+from .processes import ENVIRONMENT, Process, Result, Variables, attempt, kill, run, spawn
 from .waiting import wait_until
 
 MARKERS = "annulus/{mirror}/"
@@ -27,8 +27,10 @@ class Cluster:
         relay: Callable[[int, ExitStack], str] | None = None,
         tls: bool = False,
         nodes: int = 3,
+        env: Variables = ENVIRONMENT,
     ) -> None:
         self.program, self.name, self.cleanup = program, name, cleanup
+        self.env = env
         self.nodes = range(1 if tls else nodes)
         self.ports = [reserve_ports(cleanup) for _ in self.nodes]
         direct = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -47,7 +49,8 @@ class Cluster:
         name = f"{self.name}{node + 1}"
         join = [self.ports[first] + PEER for first in self.nodes]
         flags = f"{self.flags} --advertise {self.endpoints.split(',')[node]}"
-        return spawn(name, start_command(self.program, node + 1, name, self.ports[node], join, flags), self.cleanup)
+        args = start_command(self.program, node + 1, name, self.ports[node], join, flags)
+        return spawn(name, args, self.cleanup, self.env)
 
     def kill(self, *nodes: int) -> None:
         for node in nodes:

@@ -6,6 +6,10 @@
 //! - Above three quarters of the limit, a connection with a load of over 64 KiB starts no new request.
 //! - Large requests take turns in the last quarter, so that they do not all arrive at once.
 //! - When the bytes held exceed the limit, the connections that hold the most are closed.
+//!
+//! A running command expects its largest possible reply, unless the connection's recent replies were all small. An open
+//! `MULTI` block is never paused, nor is a request that has its turn. The bound leaves out the encoded calls to the
+//! nodes, and the queued transactions of a closed connection.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -107,6 +107,7 @@ const TABLE: &[Check<&str>] = &[
     check("http", "HARNESS run --via http --seconds 60 --think-ms 20 --nemesis kill,partition"),
     check("install-git", "BUILT/bin/annulus demo").after(Build::InstallFromGit),
     check("install-path", "BUILT/bin/annulus demo").after(Build::InstallFromPath),
+    check("interop-ageing", "PYTHON tests/interop/ageing.py NEW --old OLD"),
     check("interop-balance", "PYTHON tests/interop/balance.py NEW --old OLD"),
     check("interop-cache", "PYTHON tests/interop/cache.py NEW").with("valkey-server"),
     check("interop-console", "PYTHON tests/interop/console.py NEW").with("chromium"),
@@ -141,7 +142,7 @@ const TABLE: &[Check<&str>] = &[
     check("moves-leaving", "HARNESS moves --keys 1000 --clients 4 --lanes 2 --kills leaving --times 7"),
     check("moves-manager", "HARNESS moves --keys 1000 --clients 4 --lanes 2 --kills manager-leader --times 7"),
     check("once", "HARNESS once --increments 1000"),
-    check("power", "HARNESS power --kills 5 --cuts 5 --program DYNAMIC").with("cc"),
+    check("power", "HARNESS power --kills 30 --cuts 15 --program DYNAMIC").with("cc"),
     check("python-oldest", "cargo xtask python oldest --program NEW"),
     check("python-released", "cargo xtask python released COMMIT --program NEW").with("git"),
     check("redis", "HARNESS run --via redis --seconds 12 --workload register,counter,bank \

@@ -117,6 +117,11 @@ impl WriterControl {
         }
     }
 
+    /// Fails the engine if the calling thread panics while it holds the result.
+    pub(super) fn fail_on_panic(&self, reason: &'static str) -> PanicGuard<'_> {
+        PanicGuard(self, reason)
+    }
+
     /// Registers the failure callback, or calls it immediately if the engine has already failed.
     pub(super) fn on_failure(&self, callback: FailureCallback) {
         let mut state = self.state.lock();
@@ -158,6 +163,16 @@ impl WriterControl {
         self.progress.notify_all();
         self.progress.wait_while_for(&mut state, |state| !state.has_exited, limit);
         state.has_exited && state.failed.is_none()
+    }
+}
+
+pub(super) struct PanicGuard<'a>(&'a WriterControl, &'static str);
+
+impl Drop for PanicGuard<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.fail(self.1);
+        }
     }
 }
 

@@ -161,24 +161,13 @@ fn mend(dir: &Path, holes: &mut Vec<Hole>) -> lsm_tree::Result<()> {
         RealDisk.rename(&copy, &path)?;
         RealDisk.sync_dir(&tables)
     };
-    // A pinned filter or index would be read now, and a bad one would keep the tree from opening.
-    let open = || {
-        Config::new(
-            dir.join(TREE),
-            SequenceNumberCounter::default(),
-            SequenceNumberCounter::default(),
-        )
-        .filter_block_pinning_policy(PinningPolicy::all(false))
-        .index_block_pinning_policy(PinningPolicy::all(false))
-        .open()
-    };
-    let tree = open().or_else(|_| {
+    let tree = open_tree(dir).or_else(|_| {
         for id in RealDisk.list(&tables)?.iter().filter_map(|name| name.parse::<TableId>().ok()) {
             if table_file::copy_unopenable(&tables.join(id.to_string()), id, &copy)? {
                 replace(id, Vec::new())?;
             }
         }
-        open()
+        open_tree(dir)
     })?;
     for table in tree.current_version().iter_tables() {
         if table_file::verify(table)?.is_some() {
@@ -186,6 +175,15 @@ fn mend(dir: &Path, holes: &mut Vec<Hole>) -> lsm_tree::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Opens the tree without fjall, which removes the output of interrupted compactions.
+pub(super) fn open_tree(dir: &Path) -> lsm_tree::Result<AnyTree> {
+    // A pinned filter or index would be read now, and a bad one would keep the tree from opening.
+    Config::new(dir.join(TREE), SequenceNumberCounter::default(), SequenceNumberCounter::default())
+        .filter_block_pinning_policy(PinningPolicy::all(false))
+        .index_block_pinning_policy(PinningPolicy::all(false))
+        .open()
 }
 
 /// Keeps the corrupt file beside the engine's directory, in case the disk returns its data after all.

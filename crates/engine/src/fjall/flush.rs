@@ -3,7 +3,7 @@
 //! fjall writes a whole table into the page cache and then syncs it. Every WAL sync queues behind that, for about a
 //! millisecond per megabyte on a fast disk. Its flush has no hook, so the engine seals the memtable a little earlier
 //! than fjall would, and writes the table itself with a sync after each megabyte. fjall's own flush then finds nothing
-//! to write, but still rotates the journal and starts compactions.
+//! to write, but still rotates the journal.
 //!
 //! Invariants:
 //! - Memtables become tables in the order in which they were sealed.

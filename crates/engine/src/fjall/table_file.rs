@@ -100,7 +100,7 @@ fn readable<T>(read: lsm_tree::Result<T>) -> lsm_tree::Result<Option<T>> {
     }
 }
 
-fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).open(path)
 }
 
@@ -174,7 +174,7 @@ fn read_without_index(
 }
 
 /// Reads the index, which has two levels if it is partitioned.
-fn data_blocks(table: &Table, file: &File) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
+pub(super) fn data_blocks(table: &Table, file: &File) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
     let entries = |handle: BlockHandle| -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
         let compression = table.metadata.index_block_compression;
         let block = IndexBlock::new(Block::from_file(file, handle, compression)?);

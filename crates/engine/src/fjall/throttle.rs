@@ -2,10 +2,7 @@
 //!
 //! fjall writes up to 64 MiB into the page cache and then syncs it. Every WAL sync queues behind that, for 100 ms on a
 //! fast disk. fjall has no rate limit, but it calls a filter for each row that a compaction keeps. Our filter changes
-//! no rows: after each megabyte it syncs the tables that have grown and sleeps briefly.
-//!
-//! The filter also limits the number of concurrent compactions. The index of a table under construction pins the blocks
-//! that its keys came from, so one compaction of large values holds a whole table in memory.
+//! no rows: after each megabyte it syncs the tables that have grown and sleeps briefly. Sweeps keep the same pace.
 //!
 //! Invariants:
 //! - Durability does not depend on the throttle. fjall syncs each table through its own descriptor, which reports every
@@ -15,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ::fjall::compaction::filter::{
@@ -26,16 +23,16 @@ use ::fjall::{AbstractTree as _, Keyspace};
 use annulus_runtime::{Disk as _, Open, RealDisk};
 use annulus_types::limits::VALUE_BYTES;
 
-use super::cancel::Cancel;
+use super::cancel;
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
 /// The pause until level 0 grows. With few writes there is no hurry, and replicas often compact at the same moment.
 const QUIET_CHUNK_PAUSE: Duration = Duration::from_millis(12);
-/// Compaction counts as behind at this many sorted runs in level 0. It starts at 8, and fjall slows writes at 20.
-const RUNS_BEHIND: usize = 16;
 /// At this many sorted runs in level 0, our writer thread waits for compaction. fjall would block it at 30.
 const RUNS_STALLED: usize = 24;
+/// On a disk that is short of space, it waits earlier, so that the merge of level 0 still fits.
+const RUNS_STALLED_IF_URGENT: usize = 8;
 /// Only this many of the newest table files are checked for growth and synced.
 const NEWEST_TABLES: usize = 8;
 /// The slowest assumed rates at which a compaction drops tombstones and deleted bytes; they size the stall timeout.
@@ -44,47 +41,45 @@ const MIN_DELETED_BYTES_PER_SECOND: u64 = 8 << 20;
 const MAX_GRACE_S: u64 = 1_800;
 
 /// The compaction filter factory. Clones share their state.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Throttle(Arc<ThrottleState>);
 
 #[derive(Default)]
 struct ThrottleState {
     tables: OnceLock<PathBuf>,
     runs: AtomicUsize,
-    /// Total number of rows that compactions have kept.
+    /// Counts the rows that compactions have passed, and their checks for disk space.
     rows: AtomicUsize,
     grace_s: AtomicU64,
     waiting: AtomicUsize,
-    free_permits: Mutex<u64>,
-    permit_released: Condvar,
-}
-
-struct Permit(Arc<ThrottleState>);
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        *self.0.free_permits.lock().unwrap_or_else(PoisonError::into_inner) += 1;
-        self.0.permit_released.notify_one();
-    }
+    is_urgent: AtomicBool,
 }
 
 impl Throttle {
-    /// Allows `permits` concurrent compactions, and at least one.
-    pub(super) fn new(permits: u64) -> Self {
-        Self(Arc::new(ThrottleState {
-            free_permits: Mutex::new(permits.max(1)),
-            ..ThrottleState::default()
-        }))
+    pub(super) fn pace(&self) -> Pace {
+        Pace {
+            throttle: self.clone(),
+            initial_runs: self.runs(),
+            bytes: 0,
+            synced: BTreeMap::new(),
+        }
     }
 
-    fn acquire(&self) -> Permit {
-        let free = self.0.free_permits.lock().unwrap_or_else(PoisonError::into_inner);
-        let free = self.0.permit_released.wait_while(free, |free| *free == 0);
-        *free.unwrap_or_else(PoisonError::into_inner) -= 1;
-        Permit(Arc::clone(&self.0))
+    /// Sets whether level 0 must stay small, because the disk is short of space.
+    pub(super) fn set_urgent(&self, is_urgent: bool) {
+        self.0.is_urgent.store(is_urgent, Ordering::Relaxed);
     }
 
-    /// Samples how far compaction is behind. Called on open and before each write.
+    /// Shows the watchdog that compaction waits for space and is not stuck.
+    pub(super) fn note_waiting(&self) {
+        self.0.rows.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn stalled_runs(&self) -> usize {
+        if self.0.is_urgent.load(Ordering::Relaxed) { RUNS_STALLED_IF_URGENT } else { RUNS_STALLED }
+    }
+
+    /// Samples how far compaction is behind. Called on open, and before each write and compaction.
     pub(super) fn sample(&self, keyspace: &Keyspace) {
         self.0.tables.get_or_init(|| keyspace.path().join("tables"));
         self.0.runs.store(keyspace.tree.l0_run_count(), Ordering::Relaxed);
@@ -112,7 +107,7 @@ impl Throttle {
 
     /// Whether level 0 has grown faster than compactions drain it.
     pub(super) fn is_behind(&self) -> bool {
-        self.0.runs.load(Ordering::Relaxed) >= RUNS_BEHIND
+        self.runs() >= self.stalled_runs() * 2 / 3
     }
 
     /// Lets compactions run at full speed during `work`.
@@ -125,12 +120,13 @@ impl Throttle {
 
     /// Whether level 0 must shrink before anything more is written.
     pub(super) fn is_stalling(&self) -> bool {
-        self.0.runs.load(Ordering::Relaxed) >= RUNS_STALLED
+        self.runs() >= self.stalled_runs()
     }
 
-    /// A counter of compaction progress while the writer is stalled, otherwise `None`.
+    /// A counter of compaction progress while the writer may be waiting for it, otherwise `None`.
     pub(super) fn stall_progress(&self) -> Option<usize> {
-        self.is_stalling().then(|| self.0.rows.load(Ordering::Relaxed))
+        let is_awaited = self.is_stalling() || self.0.waiting.load(Ordering::Relaxed) > 0;
+        is_awaited.then(|| self.0.rows.load(Ordering::Relaxed))
     }
 
     /// Syncs the tables that have grown since the last call, and returns how many. `synced` has their lengths by id.
@@ -162,22 +158,13 @@ impl Factory for Throttle {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Compaction {
-            throttle: self.clone(),
-            permit: None,
-            cancel: Cancel::take(),
-            initial_runs: self.runs(),
-            bytes: 0,
-            synced: BTreeMap::new(),
-        })
+        Box::new(self.pace())
     }
 }
 
-struct Compaction {
+/// The pace of one compaction.
+pub(super) struct Pace {
     throttle: Throttle,
-    /// The permit to run this compaction. Acquired at the first row, because fjall creates filters under its locks.
-    permit: Option<Permit>,
-    cancel: Option<Cancel>,
     initial_runs: usize,
     /// Bytes of rows kept since the last `CHUNK_BYTES` boundary, where the compaction may pause.
     bytes: usize,
@@ -185,26 +172,33 @@ struct Compaction {
     synced: BTreeMap<u64, u64>,
 }
 
-impl CompactionFilter for Compaction {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        self.permit.get_or_insert_with(|| self.throttle.acquire());
+impl Pace {
+    /// Counts a row that adds `bytes` to the output. Fails if the compaction is cancelled.
+    pub(super) fn row(&mut self, bytes: usize) -> io::Result<()> {
         self.throttle.0.rows.fetch_add(1, Ordering::Relaxed);
-        self.bytes += item.key().len() + item.value()?.len();
+        self.bytes += bytes;
         if self.bytes >= CHUNK_BYTES {
             self.bytes = 0;
-            if let Some(cancel) = &self.cancel {
-                cancel.check()?;
-            }
-            if self.throttle.should_throttle()
-                && !self.cancel.as_ref().is_some_and(Cancel::is_blocking)
-            {
+            cancel::check()?;
+            if self.throttle.should_throttle() {
                 // Ignore errors: the table may have been deleted, and fjall's own sync reports real disk errors.
                 let _ = self.throttle.sync_grown(&mut self.synced);
                 let is_quiet = self.throttle.runs() <= self.initial_runs;
                 std::thread::sleep(if is_quiet { QUIET_CHUNK_PAUSE } else { CHUNK_PAUSE });
             }
         }
+        Ok(())
+    }
+}
+
+impl CompactionFilter for Pace {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+        self.row(item.key().len() + item.value()?.len())?;
         Ok(Verdict::Keep)
+    }
+
+    fn finish(self: Box<Self>) {
+        cancel::commit();
     }
 }
 
@@ -215,7 +209,7 @@ mod tests {
 
     #[test]
     fn growing_tables_are_found_and_synced() {
-        let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
+        let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::default());
         let (_database, keyspace, _) =
             open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
         keyspace.insert("k", "v").unwrap();
@@ -232,11 +226,10 @@ mod tests {
     }
 
     #[test]
-    fn compaction_that_waits_for_a_permit_does_not_block_flushes() {
-        let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
+    fn progress_counts_only_while_the_writer_waits_for_compaction() {
+        let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::default());
         let (_database, keyspace, _) =
             open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
-        let permit = throttle.acquire();
         for value in 0..10_u8 {
             keyspace.insert("k", [value]).unwrap();
             keyspace.rotate_memtable_and_wait().unwrap();
@@ -249,7 +242,6 @@ mod tests {
         );
         throttle.0.runs.store(RUNS_STALLED, Ordering::Relaxed);
         assert_eq!(throttle.stall_progress(), Some(0));
-        drop(permit);
         keyspace.major_compact().unwrap();
         assert!(throttle.stall_progress() > Some(0));
         assert_eq!(keyspace.tree.table_count(), 1);
@@ -258,10 +250,10 @@ mod tests {
 
     #[test]
     fn throttling_stops_while_compaction_is_behind_or_a_caller_waits_for_it() {
-        let throttle = Throttle::new(1);
+        let throttle = Throttle::default();
         assert!(!throttle.unthrottled(|| throttle.should_throttle()));
         assert!(throttle.should_throttle());
-        throttle.0.runs.store(RUNS_BEHIND, Ordering::Relaxed);
+        throttle.0.runs.store(16, Ordering::Relaxed);
         assert!(!throttle.should_throttle());
     }
 }

@@ -7,7 +7,7 @@
 //! - No disk I/O happens under the lock on [`Latest`].
 //!
 //! The engine fails permanently if a batch fails or takes longer than [`STALL_TIMEOUT_S`]. Time spent waiting for
-//! compactions does not count while they are keeping rows or may still be dropping deleted ones.
+//! compactions does not count while they are keeping rows, may still be dropping deleted ones, or wait for space.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,12 +17,12 @@ use std::time::Duration;
 use std::{io, mem, thread};
 
 use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
-use annulus_runtime::{Disk as _, RealDisk, threads};
+use annulus_runtime::threads;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::buffer::{Buffer, Generation};
-use super::cancel::compact_unless;
+use super::compactor::Status;
 use super::control::WriterControl;
 use super::damage::Findings;
 use super::export::ExportTables;
@@ -32,11 +32,11 @@ use super::hung_reads::HungReads;
 use super::numbers::{self, BatchNumbers};
 use super::overlap::Overlap;
 use super::partitions::Partitions;
-use super::reclaim::Activity;
 use super::resident::{MemtableMark, Resident};
+use super::room::Room;
 use super::shrink::Shrinker;
-use super::throttle::{CHUNK_BYTES, Throttle};
-use super::{check, is_environmental};
+use super::throttle::Throttle;
+use super::{FjallOptions, check, is_environmental};
 use crate::EngineError;
 use crate::row_cache::RowCache;
 
@@ -66,7 +66,11 @@ pub(super) struct Shared {
     pub(super) seeks: Overlap,
     pub(super) hung_reads: HungReads,
     pub(super) control: Arc<WriterControl>,
-    pub(super) activity: Activity,
+    pub(super) status: Status,
+    /// Held for each merge and sweep.
+    pub(super) compacting: Mutex<()>,
+    /// The snapshots that `latest` has had, and that readers may still hold. Locked while a batch is written.
+    pub(super) snapshots: Mutex<Vec<Weak<Snapshot>>>,
     /// Size of the tables and memtables, as last sampled by the writer.
     pub(super) disk_bytes: AtomicU64,
     /// Size of the memtables that were flushed in steps, which fjall keeps counting as buffered.
@@ -74,8 +78,7 @@ pub(super) struct Shared {
     pub(super) throttle: Throttle,
     pub(super) shrinker: Shrinker,
     pub(super) export_tables: Mutex<Weak<ExportTables>>,
-    pub(super) memtable_bytes: u64,
-    pub(super) table_bytes: u64,
+    pub(super) options: FjallOptions,
     /// Buffered changes are written without the batching delay once they reach this size.
     pub(super) generation_bytes: usize,
     pub(super) dir: PathBuf,
@@ -142,31 +145,57 @@ impl Shared {
 
     /// Waits until the tree can accept a batch. Changes meanwhile stay in the write buffer, which is bounded.
     ///
-    /// fjall would queue up to four memtables, and every compaction that starts then pins them in memory. It also
-    /// starts compactions only after a flush, so a writer that it halts for a full level 0 could wait forever.
+    /// fjall would queue up to four memtables, and every compaction that starts then pins them in memory.
     fn make_room(&self) -> ::fjall::Result<()> {
         self.wait_for_flush()?;
         loop {
             self.throttle.sample(&self.keyspace);
-            if !self.throttle.is_stalling() {
+            // A closed engine no longer compacts.
+            let is_closed = self.control.is_stopped() && self.control.check().is_ok();
+            if !self.throttle.is_stalling() || is_closed {
                 return Ok(());
             }
-            let strategy = Arc::clone(&self.keyspace.config.compaction_strategy);
-            self.keyspace.tree.compact(strategy, self.gc_watermark())?;
             self.pause()?;
         }
     }
 
-    /// Rewrites all tables, unless the disk would run out. Returns whether it finished. fjall's own method would create
-    /// 64 MB tables regardless of the memory budget.
-    pub(super) fn compact_all(&self) -> ::fjall::Result<bool> {
-        let dir = self.dir.clone();
-        let min_free_bytes =
-            RealDisk.space(&dir).map_or(0, |space| space.free / 16) + 2 * CHUNK_BYTES as u64;
-        let is_short = move || RealDisk.space(&dir).is_ok_and(|space| space.free < min_free_bytes);
-        let compact =
-            || compact_unless(&self.keyspace.tree, self.table_bytes, self.gc_watermark(), is_short);
-        Ok(self.throttle.unthrottled(compact)?)
+    pub(super) fn room(&self) -> Room {
+        Room::measure(&self.dir, self.options.memtable_bytes)
+    }
+
+    /// Takes the next snapshot for readers. Holding `snapshots` proves that no batch is being written.
+    fn snapshot(&self, snapshots: &mut Vec<Weak<Snapshot>>) -> Arc<Snapshot> {
+        let snapshot = Arc::new(self.database.snapshot());
+        snapshots.retain(|earlier| earlier.strong_count() > 0);
+        snapshots.push(Arc::downgrade(&snapshot));
+        snapshot
+    }
+
+    /// Like [`Self::gc_watermark`], which advances only with a flush.
+    pub(super) fn oldest_snapshot(&self) -> u64 {
+        self.snapshots.lock().iter().find_map(Weak::upgrade).map_or(0, |snapshot| snapshot.seqno())
+    }
+
+    /// Deletes the files of replaced tables, which fjall would do only at its next flush. Returns false if a reader
+    /// still needs an earlier version of the tree.
+    pub(super) fn release_replaced(&self) -> ::fjall::Result<bool> {
+        {
+            let mut snapshots = self.snapshots.lock();
+            // The new snapshot has the same rows, and reads them from the new tables.
+            let next = self.snapshot(&mut snapshots);
+            let previous = mem::replace(&mut self.latest.write().tree, next);
+            drop(previous);
+        }
+        let oldest = self.oldest_snapshot();
+        self.shrinker.during(&self.dir, &self.keyspace, || {
+            let mut versions = self.keyspace.tree.get_version_history_lock();
+            // The last reference to a table unlinks its file, which should not happen under the readers' lock.
+            let _oldest_version = versions.get_version_for_snapshot(0);
+            versions.maintenance(self.keyspace.path(), oldest)?;
+            let is_done = versions.free_list_len() == 0;
+            drop(versions);
+            Ok(is_done)
+        })
     }
 
     /// The sequence number below which overwritten rows are invisible to all snapshots.
@@ -204,9 +233,6 @@ struct ExitGuard<'a>(&'a WriterControl);
 
 impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
-        if thread::panicking() {
-            self.0.fail("the writer thread panicked");
-        }
         self.0.end();
     }
 }
@@ -215,6 +241,7 @@ impl Writer {
     fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         let _exit_guard = ExitGuard(&shared.control);
+        let _fail_on_panic = shared.control.fail_on_panic("the writer thread panicked");
         while shared.control.wait_for_work() {
             let mark = MemtableMark::new(&shared.keyspace.tree);
             match shared.make_room() {
@@ -248,7 +275,7 @@ impl Writer {
             && !shared.throttle.is_behind()
             && !shared.control.is_stopped();
         let filled = shared.keyspace.tree.active_memtable().size() + closing.bytes() as u64;
-        if has_time && filled > shared.memtable_bytes {
+        if has_time && filled > shared.options.memtable_bytes {
             shared.shrinker.during(&shared.dir, &shared.keyspace, || flush_in_steps(shared))?;
         }
         let mut batch = shared.database.batch();
@@ -260,10 +287,11 @@ impl Writer {
         }
         self.numbers.stamp(&mut batch, &shared.keyspace);
         let rows = batch.len();
+        let mut snapshots = shared.snapshots.lock();
         batch.commit()?;
         let memtables = mark.memtables(&shared.keyspace.tree, rows);
-        shared.activity.record(closing.changes());
-        let next = Arc::new(shared.database.snapshot());
+        shared.status.written_bytes.fetch_add(closing.bytes() as u64, Ordering::Relaxed);
+        let next = shared.snapshot(&mut snapshots);
         self.numbers.written(&next);
         let known = shared.latest.read().resident.clone();
         let resident = memtables.map(|memtables| {

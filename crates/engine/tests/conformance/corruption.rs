@@ -36,34 +36,6 @@ fn with_tables() -> TestDir {
 }
 
 #[test]
-fn reclaiming_space_frees_the_disk_space_of_deleted_rows() {
-    let Fixture { engine, test_dir, .. } = Fixture::new(Variant::Fjall);
-    let tables = || {
-        let tables = test_dir.engine().join("keyspaces/1/tables");
-        let len = |name| RealDisk.open(&tables.join(name), Open::Read).and_then(|file| file.len());
-        let names = RealDisk.list(&tables).expect("list tables").into_iter();
-        names.map(|name| len(name).expect("read table length")).sum::<u64>()
-    };
-    let random = annulus_runtime::Random::seeded(1);
-    let row = |key: u32| {
-        let value: Vec<u8> = (0..12_500).flat_map(|_| random.u64().to_le_bytes()).collect();
-        (Bytes::copy_from_slice(&key.to_be_bytes()), Bytes::from(value))
-    };
-    let rows: Vec<(Bytes, Bytes)> = (0..300).map(row).collect();
-    put(&*engine, &rows);
-    engine.reclaim_space().expect("reclaim space");
-    let full = tables();
-    assert!(full > 30_000_000, "{full}");
-    let mut batch = Batch::default();
-    rows[10..].iter().for_each(|(key, _)| batch.delete(key.clone()));
-    engine.apply(batch).expect("delete");
-    engine.reclaim_space().expect("reclaim space");
-    let left = tables();
-    assert!(left < 2_000_000, "{left}");
-    assert_eq!(engine.rows(everything(), usize::MAX).expect("rows").len(), 10);
-}
-
-#[test]
 fn journal_batch_with_a_missing_page_is_dropped_on_open() {
     let Fixture { engine, test_dir, .. } = Fixture::new(Variant::Fjall);
     put(&*engine, &[(bytes("before"), bytes("1"))]);
@@ -148,8 +120,10 @@ fn tables_without_their_metadata_files_are_reported_as_corruption() {
 /// Returns a closed engine whose newest table overwrites or deletes each row of an older one, with the current rows.
 fn with_overwritten_rows() -> (TestDir, Vec<Row>, PathBuf) {
     let Fixture { engine, test_dir, .. } = Fixture::new(Variant::Fjall);
+    drop(engine);
+    let engine = open(&test_dir).expect("open");
     let old = numbered("row/", 1_500);
-    put(&*engine, &old);
+    put(&engine, &old);
     engine.reclaim_space().expect("write a table");
     let (mut batch, mut rows) = (Batch::default(), Vec::new());
     for (nth, (key, _)) in old.into_iter().enumerate() {

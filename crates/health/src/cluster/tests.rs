@@ -87,6 +87,7 @@ fn shards_json_is_stable() {
         json!({
             "id": 1,
             "slice": 1,
+            "history_bytes": 30,
             "start": 2_147_483_648u32,
             "end": 4_294_967_295u32,
             "epoch": 1,

@@ -13,7 +13,13 @@ fn at(hour: u64) -> u64 {
 
 /// A node with shard 0, whose data takes twice its size, and may take 100 GiB.
 fn disk(live_bytes: u64) -> DiskUse {
-    DiskUse { shards: vec![0], live_bytes, stored_bytes: 2 * live_bytes, limit_bytes: 100 * GIB }
+    DiskUse {
+        shards: vec![0],
+        live_bytes,
+        history_bytes: 0,
+        stored_bytes: 2 * live_bytes,
+        limit_bytes: 100 * GIB,
+    }
 }
 
 fn status(sizes: [u64; 2]) -> v1::StatusReply {
@@ -57,6 +63,19 @@ fn steady_growth_is_forecast_after_three_days() {
         room_bytes: 71 * GIB,
     };
     assert_eq!((forecast, days_until_full(&forecast)), (expected, Some(71.0 / 3.0)));
+}
+
+#[test]
+fn watch_history_takes_room_but_does_not_raise_the_growth() {
+    let mut sizes = history(0..=72, steady);
+    for sample in &mut sizes.samples {
+        sample.history_bytes = 2 * GIB;
+        sample.stored_bytes += 4 * GIB;
+    }
+    let watched = DiskUse { history_bytes: 2 * GIB, ..disk(steady(72)) };
+    let forecast = forecast_disk(&sizes, &watched, at(72));
+    assert_eq!(forecast.disk_bytes_per_day, 3 << 30);
+    assert_eq!(forecast.room_bytes, 69 * GIB);
 }
 
 #[test]

@@ -79,13 +79,13 @@ fn losses_that_would_not_fit_are_advice() {
 }
 
 #[test]
-fn full_node_is_drained_only_after_another_can_take_its_replicas() {
+fn full_node_gets_a_smaller_share_only_after_another_can_take_its_replicas() {
     for (zones, expected) in [
-        (&["", "", "", ""][..], "Otherwise run `kvctl node drain 1`"),
-        (&["a", "b", "c", "a"], "Otherwise run `kvctl node drain 1`"),
-        (&["a", "b", "c", "d"], "Otherwise run `kvctl node drain 1`"),
-        (&["", "", ""], "with `--join`, then run `kvctl node drain 1`"),
-        (&["a", "b", "c", "c"], "with `--join` and `--zone=a`, then run `kvctl node drain 1`"),
+        (&["", "", "", ""][..], "Otherwise run `kvctl moves --wait`"),
+        (&["a", "b", "c", "a"], "Otherwise run `kvctl moves --wait`"),
+        (&["a", "b", "c", "d"], "Otherwise run `kvctl moves --wait`"),
+        (&["", "", ""], "with `--join`, then run `kvctl moves --wait`"),
+        (&["a", "b", "c", "c"], "with `--join` and `--zone=a`, then run `kvctl moves --wait`"),
     ] {
         let evidence = evidence(zones.len() as u32, |sample| {
             set_zones(sample, zones);

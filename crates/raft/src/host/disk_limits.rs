@@ -11,13 +11,15 @@
 //! Callers of the group decide which operations add data.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_peers::Links;
+use annulus_proto::v1;
 use annulus_types::NodeId;
 use annulus_wal::Wal;
 
 use crate::group::Group;
+use crate::host::Host;
 use crate::host::options::Options;
 use crate::replica::disk_space::{DiskSpace, NodeDiskSpace};
 
@@ -27,6 +29,16 @@ pub(crate) struct DiskLimits {
     pub(super) wal: Wal,
     pub(super) links: Arc<Links>,
     pub(super) disk_space: NodeDiskSpace,
+    /// The disk reserve, or 0 if it is unknown.
+    pub(super) reserve_bytes: AtomicU64,
+}
+
+impl Host {
+    /// The disk space that `node` last reported, as in [`Links::space`].
+    #[must_use]
+    pub fn space_of(&self, node: NodeId) -> Option<v1::NodeSpace> {
+        self.links.space(node)
+    }
 }
 
 impl DiskLimits {
@@ -35,14 +47,34 @@ impl DiskLimits {
         self.options.own.set_short_of_disk(space <= DiskSpace::Reserve);
     }
 
+    pub(super) fn set_reserve_bytes(&self, bytes: u64) {
+        self.reserve_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     pub(super) fn is_short_of_disk(&self) -> bool {
         self.disk_space.is_at_most(DiskSpace::Reserve)
     }
 
     /// The current size limit of the log, in bytes.
     pub(super) fn log_budget(&self) -> u64 {
-        let budget = self.options.log_budget;
-        if self.disk_space.is_at_most(DiskSpace::Little) { budget / 4 } else { budget }
+        if self.disk_space.is_at_most(DiskSpace::None) {
+            self.log_budget_within_reserve(64)
+        } else if self.disk_space.is_at_most(DiskSpace::Little) {
+            self.tight_log_budget()
+        } else {
+            self.options.log_budget
+        }
+    }
+
+    pub(super) fn tight_log_budget(&self) -> u64 {
+        self.log_budget_within_reserve(4)
+    }
+
+    /// Deletions are accepted on a full disk and make the log grow, so it must fit in a fraction of the reserve.
+    fn log_budget_within_reserve(&self, divisor: u64) -> u64 {
+        let budget = self.options.log_budget / 4;
+        let reserve = self.reserve_bytes.load(Ordering::Relaxed);
+        if reserve == 0 || !self.purges_log() { budget } else { budget.min(reserve / divisor) }
     }
 
     pub(super) fn purges_log(&self) -> bool {

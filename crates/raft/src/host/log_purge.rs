@@ -133,7 +133,10 @@ impl LogPurger {
             // The query fails on a disk that is too full for the snapshot directory.
             let space = self.stores.snapshots.space().await.unwrap_or(Space { free: 0, total: 0 });
             let max_entries = self.disk_limits.options.max_log_entries;
-            let retention = Retention::new(budget, max_entries, &wal.stats(), space);
+            let stats = wal.stats();
+            let affordable = space.free.saturating_add(stats.bytes_on_disk) / 2;
+            let floor = self.disk_limits.tight_log_budget().min(affordable);
+            let retention = Retention::new(budget, max_entries, &stats, space).with_floor(floor);
             for group in groups {
                 let checkpoints = &group.replica.checkpoints;
                 let max_index =

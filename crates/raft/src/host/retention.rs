@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Retention never uses the disk's reserve (N4). Every check recomputes the limits, as other files grow too.
+//! - Retention uses no more of the disk's reserve than the budget of a tight disk does (N4). Every check recomputes the
+//!   limits, as other files grow too.
 //! - Each replica is judged by its own lag, so losing one does not affect the others.
 //!
 //! # Failure
@@ -62,6 +63,11 @@ impl Retention {
             disk_bytes: usable / 4 * 3,
             indexable_bytes: entry_bytes.saturating_mul(max_entries),
         }
+    }
+
+    /// Allows `bytes` even on a full disk, because a follower that is full too has no room for a snapshot.
+    pub(super) fn with_floor(self, bytes: u64) -> Self {
+        Self { disk_bytes: self.disk_bytes.max(bytes), ..self }
     }
 
     /// The limit for the receiver of a snapshot of `snapshot_bytes`, or with 0 for any other follower.

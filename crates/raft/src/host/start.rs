@@ -130,6 +130,7 @@ impl Host {
             wal: stores.wal.clone(),
             links: links(),
             disk_space: NodeDiskSpace::default(),
+            reserve_bytes: 0.into(),
         });
         let leadership = Arc::new(Leadership { links: links(), registry: registry() });
         let poller = Arc::new(Poller {

@@ -33,6 +33,7 @@ struct Inner {
     read_error: Option<io::ErrorKind>,
     during_sync: DuringSync,
     seeds: u64,
+    free_bytes: Option<u64>,
 }
 
 /// A callback that simulates concurrent activity during the next sync.
@@ -89,6 +90,10 @@ impl TestDisk {
     /// Makes operation `nth` and all later ones fail.
     pub(super) fn fail_from(&self, nth: usize) {
         self.0.lock().fail_from = Some(nth);
+    }
+
+    pub(super) fn report_free_bytes(&self, bytes: u64) {
+        self.0.lock().free_bytes = Some(bytes);
     }
 
     pub(super) fn fail_next_sync(&self) {
@@ -330,6 +335,6 @@ impl Disk for TestDisk {
     }
 
     fn space(&self, _dir: &Path) -> io::Result<Space> {
-        Ok(Space { free: u64::MAX, total: u64::MAX })
+        Ok(Space { free: self.0.lock().free_bytes.unwrap_or(u64::MAX), total: u64::MAX })
     }
 }

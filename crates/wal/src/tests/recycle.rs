@@ -1,6 +1,7 @@
 //! Segment reclamation and recycling, and oversized batches.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use annulus_runtime::Disk;
 
@@ -248,4 +249,28 @@ fn truncated_segment_is_reported_as_corruption() {
     disk.add_file(&path, &bytes[..3 * BLOCK as usize]);
     let (wal, _writer) = open(&disk);
     assert!(wal.damage(stream(1)).is_some());
+}
+
+#[test]
+fn segments_shrink_and_grow_with_the_free_space() {
+    let disk = TestDisk::default();
+    let options = crate::Options { segment_bytes: 1 << 20, ..options() };
+    let mut salts = (1_u64..).map(|nth| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let salt = move || salts.next().unwrap();
+    let (wal, mut writer) =
+        Wal::open(Arc::new(disk.clone()), Path::new(DIR), options, salt).unwrap();
+    wal.create(stream(1), ignored());
+    let mut index = 0;
+    for (free_bytes, segment_bytes) in [(12 << 20, 512 << 10), (0, 256 << 10), (16 << 20, 1 << 20)]
+    {
+        disk.report_free_bytes(free_bytes);
+        for _ in 0..12 {
+            index += 1;
+            append(&wal, &mut writer, index, 200 << 10);
+            purge(&wal, &mut writer, index);
+        }
+        assert_eq!(wal.stats().bytes_on_disk, 2 * segment_bytes, "with {free_bytes} bytes free");
+    }
+    let (reopened, _writer) = open(&disk);
+    assert_eq!(reopened.log(stream(1)).unwrap().state().purged, Some(id(1, 7, index)));
 }

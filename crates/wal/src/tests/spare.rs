@@ -37,3 +37,18 @@ fn preallocation_is_skipped_on_a_nearly_full_disk() {
     assert_eq!(result.kind(), ErrorKind::StorageFull);
     assert!(!disk.exists(path).unwrap());
 }
+
+#[test]
+fn preallocated_file_of_another_length_gives_up_its_space() {
+    let (disk, path) = (TestDisk::default(), Path::new("/log/next"));
+    disk.create_dir_all(Path::new("/log")).unwrap();
+    let mut spare = Spare::start(Arc::new(disk.clone()), Path::new("/log")).unwrap();
+    spare.request(8_192);
+    while !disk.exists(path).unwrap() {
+        std::thread::yield_now();
+    }
+    while disk.exists(path).unwrap() {
+        assert!(spare.take(4_096).is_none());
+        std::thread::yield_now();
+    }
+}

@@ -2,7 +2,7 @@
 
 use annulus_engine::key::Table;
 use annulus_proto::v1;
-use annulus_types::features::PACKED_HISTORY_VERSION;
+use annulus_types::features::{PACKED_HISTORY_VERSION, TRIM_HISTORY_VERSION};
 use futures_util::FutureExt as _;
 
 use super::split::CHILD;
@@ -188,6 +188,53 @@ fn large_history_is_trimmed_after_30_s_in_the_same_steps_on_every_replica() {
     }
     assert_eq!(source.table(Table::History).len(), 2);
     assert!(files_of(&source) == files_of(&copy));
+}
+
+#[test]
+fn trim_spares_the_last_30_s_and_later_revisions_on_every_replica() {
+    let trim =
+        |through| Op::TrimHistory(op::TrimHistory { token: Token(0), through: Revision(through) });
+    let mut source = Fixture { version: PACKED_HISTORY_VERSION, ..Fixture::new() };
+    source.all([subscribe(""), put("a", &"v".repeat(1_000)), put("b", "2"), put("c", "3")]);
+    source.idle_for(10_000);
+    source.one(put("d", "4"));
+    source.idle_for(29_000);
+    assert_eq!(source.one(trim(u64::MAX)), Outcome::NotHere);
+    assert_eq!(source.history(0, 0).trimmed.0, 0, "version 6 has no such operation");
+
+    let mut copy = Fixture { index: source.index, later_ms: source.later_ms, ..Fixture::new() };
+    install(&copy, files_of(&source));
+    for replica in [&mut source, &mut copy] {
+        replica.version = TRIM_HISTORY_VERSION;
+        replica.one(trim(2));
+        assert_eq!(replica.history(0, 0).trimmed.0, 1, "revision 2 shares its row with 3");
+        replica.one(trim(u64::MAX));
+        assert_eq!(replica.events(0), ["4: d=4"], "it is 29 s old");
+        replica.idle_for(3_000);
+        replica.all([put("e", "5"), trim(u64::MAX)]);
+        assert_eq!(replica.events(0), ["5: e=5"]);
+        assert!(!replica.history(0, 0).covers(b"", Revision(3)));
+        assert_eq!(replica.shards.history_bytes(&replica.shard()), 0);
+    }
+    assert!(files_of(&source) == files_of(&copy));
+}
+
+#[test]
+fn history_counts_in_the_size_of_a_replica() {
+    let check = |replica: &Fixture| {
+        let shard = replica.shard();
+        let bytes = replica.shards.history_bytes(&shard);
+        assert!((100_000..101_000).contains(&bytes), "{bytes}");
+        assert_eq!(replica.shards.group_history_bytes(shard.group), bytes);
+        assert!(replica.machine.min_snapshot_bytes() > bytes);
+    };
+    let mut source = Fixture::new();
+    source.one(subscribe(""));
+    source.all(vec![put("k", &"v".repeat(10_000)); 10]);
+    check(&source);
+    check(&source.restarted());
+    install(&source, files_of(&source));
+    check(&source);
 }
 
 #[test]

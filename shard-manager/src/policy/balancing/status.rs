@@ -32,7 +32,7 @@ pub(crate) fn status(
         loads_age_ms: loads(state).map(age_ms),
         ..Default::default()
     };
-    let Some(Measurements { bytes, rates }) = observed.meter.measurements(now.mono_ms) else {
+    let Some(Measurements { bytes, rates, .. }) = observed.meter.measurements(now.mono_ms) else {
         return status;
     };
     let replicas = Owners::replicas(state, now.group_ms);

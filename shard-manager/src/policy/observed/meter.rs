@@ -17,10 +17,11 @@ const FIGURE_TTL_MS: u64 = 5_000;
 /// The time constant of the moving average.
 const AVERAGE_MS: u64 = 2_000;
 
-/// Each shard's live bytes and requests per second, by shard id.
+/// Each shard's live bytes, watch history and requests per second, by shard id.
 #[derive(Clone, Debug, Default)]
 pub struct Measurements {
     pub bytes: Vec<u64>,
+    pub history_bytes: Vec<u64>,
     pub rates: Vec<u64>,
 }
 
@@ -28,6 +29,7 @@ pub struct Measurements {
 struct Reading {
     at_ms: Option<u64>,
     bytes: u64,
+    history_bytes: u64,
     /// The moving average, in thousandths of a request per second.
     milli_rate: u64,
     /// The requests and the reported time in the open window.
@@ -54,13 +56,17 @@ impl Meter {
             self.windows.clear();
             self.open_window(now_ms);
         }
+        let mut histories = led.history_bytes.iter().copied();
         for ((shard, bytes), requests) in led.shards.iter().zip(&led.bytes).zip(&led.requests) {
+            // Older releases report no history.
+            let history_bytes = histories.next().unwrap_or(0);
             let Some(reading) = self.shards.get_mut(*shard as usize) else { continue };
             let past_ms = if reading.at_ms.is_some() { AVERAGE_MS } else { 0 };
             let weighted = reading.milli_rate * past_ms + requests * 1_000_000;
             reading.milli_rate = weighted.checked_div(past_ms + led.interval_ms).unwrap_or(0);
             reading.at_ms = Some(now_ms);
             reading.bytes = *bytes;
+            reading.history_bytes = history_bytes;
             reading.requests += requests;
             reading.interval_ms += led.interval_ms;
         }
@@ -92,6 +98,7 @@ impl Meter {
         }
         Some(Measurements {
             bytes: self.shards.iter().map(|reading| reading.bytes).collect(),
+            history_bytes: self.shards.iter().map(|reading| reading.history_bytes).collect(),
             rates: self.shards.iter().map(|reading| (reading.milli_rate + 500) / 1_000).collect(),
         })
     }

@@ -3,6 +3,7 @@
 use annulus_types::{ErrorKind, GroupId, NodeId};
 
 use super::*;
+use crate::policy::observed::meter::Meter;
 use crate::policy::planner::Disk;
 use crate::stored::state::from_plan;
 use crate::testing::plan_of;
@@ -55,6 +56,32 @@ fn added_nodes_get_their_share_after_repairs_and_splits() {
     // The repair makes two full copies, and the rebalance moves about half of all three.
     assert!((3 * DATA_BYTES..4 * DATA_BYTES).contains(&reply.bytes_to_move), "{reply:?}");
     assert_eq!(reply.notes, [""; 0]);
+}
+
+#[test]
+fn watch_history_is_predicted_apart_from_the_live_bytes() {
+    let state = cluster(&[""], true);
+    // An older release reports no history.
+    for (history_bytes, factor) in [(vec![5 * SHARD_BYTES; 128], 5), (Vec::new(), 0)] {
+        let led = v1::LedShards {
+            shards: (0..128).collect(),
+            bytes: vec![SHARD_BYTES; 128],
+            history_bytes,
+            requests: vec![0; 128],
+            interval_ms: 1_000,
+        };
+        let mut meter = Meter::default();
+        meter.record(&state, &led, 0);
+        let seen = Observations { measured: meter.measurements(0), ..Observations::default() };
+        let reply = predict(&state, &seen, 10, &add(3)).unwrap();
+        assert_eq!(reply.bytes_stored, DATA_BYTES);
+        assert!(reply.bytes_to_move > 0);
+        assert_eq!(reply.history_bytes_to_move, factor * reply.bytes_to_move);
+        for node in reply.nodes {
+            assert_eq!(node.history_bytes_before, factor * node.bytes_before);
+            assert_eq!(node.history_bytes_after, factor * node.bytes_after);
+        }
+    }
 }
 
 #[test]

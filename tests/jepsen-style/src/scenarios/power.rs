@@ -1,9 +1,14 @@
-//! Repeatedly kills all nodes or simulates a power cut, during writes and log purges.
+//! Repeatedly kills all nodes or simulates a power cut, during writes, log purges and sweeps.
 //!
-//! The log budget is small, so the log is purged constantly and older data exists only in the engines.
+//! The log budget is small, so the log is purged constantly and older data exists only in the engines. On fjall, a
+//! queue keeps the engines sweeping. The nodes hold the same rows and sweep at about the same time, so each crash comes
+//! as soon as one of them reports a sweep.
 //!
 //! Pass criteria: every engine reopens, every node serves again, no acknowledged write is lost, and no log far exceeds
-//! its budget. sled may fail to open, because nodes rebuild it from checkpoint files.
+//! its budget. sled may fail to open, because nodes rebuild it from checkpoint files. On fjall, no deleted entry of the
+//! queue returns, and the nodes have swept both before kills and before power cuts.
+
+mod queue;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,11 +17,12 @@ use annulus_runtime::{Disk as _, RealDisk};
 use anyhow::{Result, ensure};
 use clap::Args;
 
+use self::queue::Queue;
 use super::setup::{Seed, on_cluster};
-use crate::cluster::{Cluster, Layout};
+use crate::cluster::{Cluster, Layout, READY};
 use crate::faults::nodes;
 use crate::load::{Load, Spec};
-use crate::process::WorkDir;
+use crate::process::{WorkDir, ticker, wait_for};
 use crate::program::Program;
 use crate::unsynced::Unsynced;
 
@@ -29,6 +35,9 @@ const SPARE_SEGMENTS: u64 = 8;
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Number of successful operations between two crashes.
 const OPS_BETWEEN_CRASHES: u64 = 400;
+/// A crash waits for a sweep for at most this many steps of the queue, which fill eight memtables.
+const MAX_STEPS_BEFORE_CRASH: u64 = 256;
+const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -47,6 +56,12 @@ pub struct Options {
     seed: Seed,
 }
 
+impl Options {
+    fn has_sweeps(&self) -> bool {
+        self.engine == "fjall"
+    }
+}
+
 /// Needs a C compiler.
 pub async fn run(options: &Options) -> Result<()> {
     let dir = WorkDir::new("unsynced")?;
@@ -54,6 +69,10 @@ pub async fn run(options: &Options) -> Result<()> {
     let mut layout = Layout::with_log(SEGMENT_MIB, BUDGET_MIB);
     layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
     layout.engine.clone_from(&options.engine);
+    if options.has_sweeps() {
+        // This gives the smallest memtables and tables.
+        layout.flags.push("--memory=64MiB".to_owned());
+    }
     on_cluster(&options.program, "power", layout, async |cluster| {
         unsynced.check_loaded()?;
         crash_loop(cluster, &unsynced, options).await
@@ -63,17 +82,29 @@ pub async fn run(options: &Options) -> Result<()> {
 
 async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {
     let random = options.seed.random();
+    let mut queue = None;
+    if options.has_sweeps() {
+        queue = Some(Queue::fill(cluster.client().await?).await?);
+    }
+    let mut sweeps_before_kills = 0;
+    let mut sweeps_before_cuts = 0;
     let spec = Spec { deadline: DEADLINE, ..Spec::steady(2_048, options.seed.get()) };
     let mut load = Load::start(spec, cluster.clients(32).await?);
     let (mut kills, mut cuts, mut lost) = (options.kills, options.cuts, 0);
     while kills + cuts > 0 {
         load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
+        let sweeps = match &mut queue {
+            Some(queue) => advance_until_sweep(cluster, queue).await?,
+            None => 0,
+        };
         cluster.kill_all()?;
         if random.below(kills + cuts) < kills {
             kills -= 1;
+            sweeps_before_kills += sweeps;
         } else {
             lost += unsynced.cut_power(cluster.path(), &random)?;
             cuts -= 1;
+            sweeps_before_cuts += sweeps;
         }
         nodes::start_all(cluster)?;
         cluster.wait_ready().await?;
@@ -83,6 +114,9 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
             quarantined.is_empty() || options.engine == "sled",
             "engines failed to open: {quarantined:?}"
         );
+        if let Some(queue) = &mut queue {
+            queue.check_keys().await?;
+        }
     }
     load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
     load.finish(&cluster.client().await?).await?;
@@ -94,6 +128,61 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
         quarantined_engines(cluster)?.len(),
         log_files(cluster, 1)?.last().copied().unwrap_or(0)
     );
+    if let Some(queue) = &queue {
+        queue.check_values().await?;
+        compare_replicas(cluster).await?;
+        println!("{} deleted entries stayed deleted on every replica", queue.deleted_entries());
+        println!(
+            "sweeps: {sweeps_before_kills} before kills, {sweeps_before_cuts} before power cuts"
+        );
+        ensure!(options.kills == 0 || sweeps_before_kills > 0, "no node swept before a kill");
+        ensure!(options.cuts == 0 || sweeps_before_cuts > 0, "no node swept before a power cut");
+    }
+    Ok(())
+}
+
+/// Runs the queue until a node reports another sweep, and returns the sweeps since the last crash.
+async fn advance_until_sweep(cluster: &Cluster, queue: &mut Queue) -> Result<u64> {
+    let before = count_sweeps(cluster).await?;
+    let next_sweep = async {
+        let mut pace = ticker(SWEEP_POLL_INTERVAL);
+        loop {
+            pace.tick().await;
+            let sweeps = count_sweeps(cluster).await?;
+            if sweeps > before {
+                return anyhow::Ok(sweeps);
+            }
+        }
+    };
+    tokio::select! {
+        sweeps = next_sweep => sweeps,
+        advanced = queue.advance(MAX_STEPS_BEFORE_CRASH) => advanced.map(|()| before),
+    }
+}
+
+/// The sweeps of all nodes since they started.
+async fn count_sweeps(cluster: &Cluster) -> Result<u64> {
+    let mut sweeps = 0;
+    for node in cluster.nodes() {
+        sweeps += cluster.metric(node, "annulus_engine_sweeps_total").await?;
+    }
+    Ok(sweeps)
+}
+
+/// Reads reach only the leaders, so they cannot find a row that a follower has lost or revived.
+async fn compare_replicas(cluster: &Cluster) -> Result<()> {
+    let client = cluster.client().await?;
+    for group in &client.routes().await?.groups {
+        // A follower may still be catching up after the last crash.
+        let compare = || async {
+            let compared = client.admin().verify(group.id.0).await?;
+            let digest = compared.leader.unwrap_or_default().digest;
+            let equal = compared.others.iter().filter(|other| other.digest == digest).count();
+            ensure!(equal == 2, "{equal} of 2 followers of group {} match its leader", group.id);
+            Ok(())
+        };
+        wait_for("the replicas are equal", READY, compare).await?;
+    }
     Ok(())
 }
 

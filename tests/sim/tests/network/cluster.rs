@@ -59,6 +59,8 @@ pub struct Cluster {
     pub keys: Vec<String>,
     /// The running nodes.
     pub nodes: Mutex<BTreeMap<u8, (Arc<Node>, Tasks)>>,
+    /// The disk of each node that was started.
+    pub disks: Mutex<BTreeMap<u8, Arc<SimDisk>>>,
 }
 
 impl Default for Cluster {
@@ -88,6 +90,7 @@ impl Cluster {
             advertise: addr,
             keys: Vec::new(),
             nodes: Mutex::default(),
+            disks: Mutex::default(),
         }
     }
 
@@ -181,7 +184,9 @@ impl Cluster {
             http_kv: false,
             target_machine_version: DEFAULT_MACHINE_VERSION,
         };
-        let env = self.env(id);
+        let disk = Arc::new(SimDisk::new(Random::seeded(1)).process());
+        self.disks.lock().insert(id, Arc::clone(&disk));
+        let env = Env { disk, ..self.env(id) };
         let node = Box::pin(Node::start(env.clone(), options)).await.unwrap();
         self.nodes.lock().insert(id, (node, env.tasks));
     }

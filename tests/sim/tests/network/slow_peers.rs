@@ -1,4 +1,6 @@
 //! Slow links between nodes. The cluster works at the round-trip times that `docs/operations/setup.md` promises.
+//!
+//! The simulated disks are instant, so a real cluster needs headroom for jitter and syncs.
 
 use annulus_client::MayHaveApplied;
 

@@ -5,7 +5,7 @@ use annulus_node::MemoryBudget;
 use annulus_proto::v1;
 use annulus_proto::v1::watch_client::WatchClient;
 use annulus_simulated::Cut;
-use annulus_types::{NodeId, token_of};
+use annulus_types::{ErrorKind, NodeId, token_of};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream;
 use tokio::time::{Instant, sleep, timeout};
@@ -306,4 +306,49 @@ async fn equal_watchers_get_each_change_once_despite_an_unread_one_and_an_electi
     for version in versions {
         assert_eq!(next_version(&mut unread).await, version);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_full_disk_trims_unneeded_history_before_that_of_a_slow_watcher() {
+    /// A quarter of the disk is its reserve.
+    const DISK_BYTES: u64 = 64 << 20;
+    const RESERVE_BYTES: u64 = DISK_BYTES / 4;
+
+    let cluster = Cluster::with_timing(1).start().await;
+    let client = cluster.client(1).await;
+    let [abandoned, watched] = [&cluster.keys[0], &cluster.keys[1]];
+    drop(client.watch(abandoned.clone()).await.unwrap());
+    let mut slow = client.watch(watched.clone()).await.unwrap();
+    for key in [abandoned, watched].repeat(20) {
+        client.put(key.clone(), vec![0; 50_000]).await.unwrap();
+    }
+    let table = client.routes().await.unwrap();
+    let largest_history = async |key: &String| {
+        let shard = table.shard_of(token_of(key.as_bytes())).unwrap().id.0;
+        let status = client.status(false).await.unwrap();
+        let copies = status.nodes.iter().flat_map(|node| &node.shards);
+        copies
+            .filter(|copy| copy.shard == shard)
+            .filter_map(|copy| copy.history_bytes)
+            .max()
+            .unwrap()
+    };
+    sleep(ms(35_000)).await;
+    assert!(largest_history(abandoned).await > 1_000_000, "every disk has room");
+
+    // Node 3 leads neither shard.
+    let disk = cluster.disks.lock()[&3].clone();
+    disk.set_space(RESERVE_BYTES * 7 / 4, DISK_BYTES);
+    sleep(ms(15_000)).await;
+    assert_eq!(largest_history(abandoned).await, 0);
+    assert!(largest_history(watched).await > 200_000, "the slow watcher needs it");
+
+    disk.set_space(RESERVE_BYTES * 5 / 4, DISK_BYTES);
+    until("all history is trimmed", async || largest_history(watched).await == 0).await;
+    let error = loop {
+        if let Err(error) = timeout(ms(30_000), slow.next()).await.unwrap() {
+            break error;
+        }
+    };
+    assert!(matches!(error.kind, ErrorKind::Compacted { .. }), "{error}");
 }

@@ -7,13 +7,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use annulus_client::Error;
-use annulus_health::{Advice, Evidence, Finding, Report, Verdict, diagnose};
+use annulus_health::{Advice, Evidence, Finding, NodeStorage, Report, Verdict, diagnose};
+use annulus_text::units::human_bytes;
 use serde::Serialize;
 
 use crate::commands::observe::{Depth, MirrorView, Observer, mirrors};
 use crate::context::Context;
 use crate::exit;
-use crate::output::Answer;
+use crate::output::{Answer, Table, numbers};
 
 pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
@@ -22,6 +23,7 @@ versions and poor placement. It shows the age of the backup log, and warns if it
 It also advises when to add or drain a node, when sizes or loads are uneven, and when the shard count limits
 the cluster. Once the nodes have three days of history, it shows the growth per day and the days until the
 first disk is full. Idle nodes measure their disks with a few small writes; nothing else is changed.
+A table shows each node's live data, watch history, dead bytes and log.
 --timeout applies to each request.
 
 Examples:
@@ -105,6 +107,14 @@ fn text(report: &Report) -> String {
     if report.backup_log.is_reported() {
         let _ = write!(out, "\nBackup log: {}\n", report.backup_log.text());
     }
+    if !report.storage.is_empty() {
+        out.push_str(
+            "\nDisk use (ENGINE includes DEAD; LIVE and HISTORY are before compression):\n",
+        );
+        for line in storage_table(&report.storage).lines() {
+            let _ = writeln!(out, "  {line}");
+        }
+    }
     if !report.capacity.summary.is_empty() {
         let _ = write!(out, "\nCapacity:\n  {}\n", report.capacity.summary.join("\n  "));
     }
@@ -112,6 +122,25 @@ fn text(report: &Report) -> String {
         let _ = write!(out, "\nNot checked:\n  {}\n", report.skipped.join("\n  "));
     }
     out
+}
+
+fn storage_table(nodes: &[NodeStorage]) -> String {
+    fn size(bytes: Option<u64>) -> String {
+        bytes.map_or_else(|| "unknown".to_owned(), human_bytes)
+    }
+    let table = Table::of(
+        nodes,
+        [
+            (numbers("NODE"), |row| row.node.to_string()),
+            (numbers("LIVE"), |row| size(row.live_bytes)),
+            (numbers("HISTORY"), |row| size(row.history_bytes)),
+            (numbers("ENGINE"), |row| size(row.engine_bytes)),
+            (numbers("DEAD"), |row| size(row.dead_bytes)),
+            (numbers("LOG"), |row| size(row.log_bytes)),
+            (numbers("FREE"), |row| size(row.disk_free_bytes)),
+        ],
+    );
+    table.to_string()
 }
 
 #[cfg(test)]
@@ -131,5 +160,8 @@ mod tests {
             Node 3 (n3:7400) is down: it does not respond.\n  Action: Start the node";
         assert!(shown.contains(expected) && shown.contains("\nNot checked:\n  "), "{shown}");
         assert!(shown.contains("\nCapacity:\n  No forecast for nodes 1, 2, 3: "), "{shown}");
+        let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(words.contains("LOG FREE 1 140 B 60 B 1000 B 200 B 1 B 4.9 KiB 2 "), "{shown}");
+        assert!(words.contains(&format!(" 3{}", " unknown".repeat(6))), "{shown}");
     }
 }

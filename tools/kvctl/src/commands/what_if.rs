@@ -59,6 +59,7 @@ pub struct ForecastView {
     merges: u32,
     replicas_copied: u32,
     bytes_to_move: u64,
+    history_bytes_to_move: u64,
     bytes_stored: u64,
     /// The size of the copies that find no place. `None` if the manager reports no sizes.
     bytes_without_space: Option<u64>,
@@ -67,12 +68,14 @@ pub struct ForecastView {
     notes: Vec<String>,
 }
 
-/// The live bytes and the load of a storage node that remains or is added.
+/// The live bytes, the watch history and the load of a storage node that remains or is added.
 #[derive(Debug, Serialize)]
 struct NodeSizeView {
     node: u32,
     bytes_before: u64,
     bytes_after: u64,
+    history_bytes_before: u64,
+    history_bytes_after: u64,
     /// The free space above the disk reserve now, if it is known.
     available_bytes: Option<u64>,
     /// The load of the shards that the node should lead, if they are measured.
@@ -86,6 +89,8 @@ impl From<&v1::WhatIfNode> for NodeSizeView {
             node: size.node,
             bytes_before: size.bytes_before,
             bytes_after: size.bytes_after,
+            history_bytes_before: size.history_bytes_before,
+            history_bytes_after: size.history_bytes_after,
             available_bytes: size.available_bytes,
             requests_per_second_before: size.requests_per_second_before,
             requests_per_second_after: size.requests_per_second_after,
@@ -102,6 +107,7 @@ impl From<&v1::WhatIfReply> for ForecastView {
             merges: plan.merges,
             replicas_copied: plan.replicas_copied,
             bytes_to_move: plan.bytes_to_move,
+            history_bytes_to_move: plan.history_bytes_to_move,
             bytes_stored: plan.bytes_stored,
             bytes_without_space: (!plan.nodes.is_empty()).then_some(waiting_bytes),
             shortages: plan.shortages.iter().map(ShortageView::from).collect(),
@@ -114,16 +120,25 @@ impl From<&v1::WhatIfReply> for ForecastView {
 impl ForecastView {
     pub fn lines(&self, names: &GroupNames) -> Vec<String> {
         let summary = format!(
-            "plan: {}, {} and {}, with {} ({}) to copy; all replicas now hold {}",
+            "plan: {}, {} and {}, with {} ({}{}) to copy; all replicas now hold {}",
             counted(self.splits.into(), "split"),
             counted(self.moves.into(), "move"),
             counted(self.merges.into(), "merge"),
             counted(self.replicas_copied.into(), "replica"),
             human_bytes(self.bytes_to_move),
+            self.history_suffix(),
             human_bytes(self.bytes_stored),
         );
         let notes = self.notes.iter().map(|note| format!("note: {}", names.shorten(note)));
         [summary].into_iter().chain(notes).collect()
+    }
+
+    /// The text that follows the size of the data to move.
+    fn history_suffix(&self) -> String {
+        match self.history_bytes_to_move {
+            0 => String::new(),
+            bytes => format!(", plus {} of watch history", human_bytes(bytes)),
+        }
     }
 
     /// Says whether the copies fit on the disks.
@@ -138,7 +153,9 @@ impl ForecastView {
             return format!("too little for {work}: no place for {}", human_bytes(bytes));
         }
         let is_unchecked = |size: &&NodeSizeView| {
-            size.available_bytes.is_none() && size.bytes_after > size.bytes_before
+            let grows = size.bytes_after > size.bytes_before
+                || size.history_bytes_after > size.history_bytes_before;
+            size.available_bytes.is_none() && grows
         };
         match self.nodes.iter().filter(is_unchecked).count() {
             0 if self.replicas_copied == 0 => "nothing is copied".to_owned(),
@@ -265,7 +282,7 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
         ("splits", work.splits.to_string()),
         ("moves", work.moves.to_string()),
         ("replicas to copy", work.replicas_copied.to_string()),
-        ("bytes to move", format!("{moved} of {stored} stored")),
+        ("bytes to move", format!("{moved} of {stored} stored{}", work.history_suffix())),
     ]);
     lines.extend((work.merges > 0).then(|| ("merges afterwards", work.merges.to_string())));
 
@@ -339,6 +356,7 @@ mod tests {
                 available_bytes,
                 requests_per_second_before: Some(900),
                 requests_per_second_after: Some(600),
+                ..Default::default()
             };
             WhatIfView::from(v1::WhatIfReply {
                 nodes: vec![size],
@@ -405,6 +423,7 @@ node  size before  size after  available now  missing  requests/s before  reques
             merges: 1,
             replicas_copied: 4,
             bytes_to_move: 4 << 20,
+            history_bytes_to_move: 2 << 20,
             bytes_stored: 15 << 20,
             notes: vec!["moves are paused".to_owned()],
             ..Default::default()
@@ -420,7 +439,7 @@ disk space                 not checked
 splits                     0
 moves                      6
 replicas to copy           4
-bytes to move              4.0 MiB of 15.0 MiB stored
+bytes to move              4.0 MiB of 15.0 MiB stored, plus 2.0 MiB of watch history
 merges afterwards          1
 
 balance  nodes  groups  copies  leaders    bytes  load
@@ -442,7 +461,7 @@ note: moves are paused
                 "after": {"nodes": 4, "groups": 5, "copies": 1.25, "leaders": 1.5, "bytes": 1.75, "load": 4.0},
                 "splits": 0, "moves": 6, "merges": 1, "replicas_copied": 4,
                 "bytes_to_move": 4 << 20, "bytes_stored": 15 << 20, "notes": ["moves are paused"],
-                "bytes_without_space": null, "shortages": [], "nodes": [],
+                "bytes_without_space": null, "shortages": [], "nodes": [], "history_bytes_to_move": 2 << 20,
             })
         );
     }

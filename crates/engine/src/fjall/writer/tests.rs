@@ -10,11 +10,11 @@ use crate::{Batch, Engine as _};
 const KEY: &[u8] = b"a key of a test";
 
 #[test]
-fn writer_thread_compacts_a_full_level_0_itself_and_then_resumes() {
+fn writer_thread_waits_for_a_full_level_0_and_then_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
     let Shared { keyspace, database, .. } = &*engine.shared;
-    // These flushes trigger no compaction, as happens when their requests arrive while level 1 is busy.
+    let no_compaction = engine.shared.compacting.lock();
     for value in 0..30_u8 {
         keyspace.tree.insert(KEY, [value], database.supervisor.seqno.next());
         keyspace.tree.flush_active_memtable(0).unwrap();
@@ -23,6 +23,7 @@ fn writer_thread_compacts_a_full_level_0_itself_and_then_resumes() {
     let mut batch = Batch::default();
     batch.put(Bytes::from_static(KEY), Bytes::from_static(b"last"));
     engine.apply(batch).unwrap();
+    drop(no_compaction);
     engine.make_durable().unwrap();
     assert_eq!(engine.get(&[KEY]).unwrap(), [Some(Bytes::from_static(b"last"))]);
     assert!(!engine.shared.throttle.is_stalling());
@@ -41,7 +42,7 @@ fn failed_flush_unblocks_the_writer_thread() {
 
 #[test]
 fn watchdog_extends_its_timeout_while_tombstones_are_compacted() {
-    let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
+    let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::default());
     let (database, keyspace, _) =
         open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
     let limit_s = || {

@@ -86,6 +86,7 @@ impl Snapshot {
             "skipped": assessment.report.skipped,
         });
         view["layout"] = json!(cluster);
+        view["storage"] = json!(assessment.report.storage);
         view["quotas"] =
             assessment.sample.diagnostics.quotas.iter().filter_map(describe_quota).collect();
         view["traffic"] = json!(Traffic::between(before, &measurements));

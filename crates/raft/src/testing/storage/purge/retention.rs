@@ -115,3 +115,14 @@ async fn follower_with_little_space_appends_no_faster_than_it_applies() {
     drop(held);
     catches_up(&cluster, leader, slow).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn log_fits_in_a_reserve_that_is_smaller_than_its_budget() {
+    let (cluster, leader) = Box::pin(with_budgets(146, 100 * BUDGET, Weakened::default())).await;
+    let full = leader % 3 + 1;
+    cluster.host(full).set_disk_reserve(4 * BUDGET);
+    write(&cluster, leader, 4).await;
+    assert!(log_bytes(&cluster, full) > MAX_LOG_BYTES, "ample space leaves the budget alone");
+    cluster.host(full).set_disk_space(DiskSpace::Reserve);
+    until("the log has shrunk", || log_bytes(&cluster, full) <= MAX_LOG_BYTES).await;
+}
