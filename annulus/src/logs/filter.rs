@@ -47,10 +47,14 @@ fn threshold(target: &str, level: LogLevel) -> Level {
     }
 }
 
+fn is_logged(target: &str, severity: Level, level: LogLevel) -> bool {
+    // This module logs an error for every message to a replica that has halted, which would bury the cause. It also
+    // returns each of these errors to its caller.
+    target != "openraft::raft::raft_inner" && severity <= threshold(target, level)
+}
+
 fn is_enabled(metadata: &Metadata<'_>) -> bool {
-    // This module logs an error for every message to a replica that has halted, which would bury the cause.
-    metadata.target() != "openraft::raft::raft_inner"
-        && *metadata.level() <= threshold(metadata.target(), LogLevel::current())
+    is_logged(metadata.target(), *metadata.level(), LogLevel::current())
 }
 
 impl<S: Subscriber> Layer<S> for Filter {
@@ -178,6 +182,12 @@ mod tests {
             assert_eq!(threshold(target, LogLevel::Error), at_error, "{target}");
             assert_eq!(threshold(target, LogLevel::Debug), at_debug, "{target}");
         }
+    }
+
+    #[test]
+    fn cause_of_a_halt_is_logged_but_not_the_messages_that_then_fail() {
+        assert!(is_logged("openraft::core::raft_core", Level::ERROR, LogLevel::Error));
+        assert!(!is_logged("openraft::raft::raft_inner", Level::ERROR, LogLevel::Debug));
     }
 
     #[test]

@@ -129,8 +129,9 @@ pub fn forecast_disk(history: &v1::SizeHistory, disk: &DiskUse, now_ms: u64) -> 
     let measurable = samples.iter().filter(|sample| held(sample) >= MIN_MEASURABLE_BYTES);
     let cost = median(measurable.map(|sample| sample.stored_bytes as f64 / held(sample) as f64));
     let cost = cost.unwrap_or(1.0);
-    // The history counts at its own size, because samples of older releases include it in the cost.
-    let used_bytes = (disk.live_bytes as f64 * cost) as u64 + disk.history_bytes;
+    // The history counts at no more than its own size, because samples of older releases include it in the cost.
+    let used_bytes =
+        (disk.live_bytes as f64 * cost + disk.history_bytes as f64 * cost.min(1.0)) as u64;
     v1::DiskForecast {
         missing_hours: 0,
         history_hours,

@@ -57,7 +57,7 @@ pub fn turn_after_panic(cluster: &Cluster<'_>, node: u32) -> ExitTurn {
     turn
 }
 
-/// The group and node of each voter that has panicked, and that its group cannot replace.
+/// The group and node of each voter that has panicked, and whose replacement is impossible or waits for space.
 fn awaiting_restart(cluster: &Cluster<'_>, repairs_wait: bool) -> Vec<(u64, u32)> {
     let mut panicked = Vec::new();
     for (group, members) in cluster.memberships() {

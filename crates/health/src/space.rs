@@ -54,12 +54,17 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
     } else {
         format!("start another node with `--join` and `--zone={}`, then ", shell_quote(&info.zone))
     };
+    // If the others form a majority, they continue without the full node.
+    let delete = if 2 * receivers.len() > sample.replication() && sample.replication() > 1 {
+        "Deleting keys frees space too, unless the node has fallen too far behind to receive the deletions."
+    } else {
+        "Deleting keys frees space too."
+    };
     let half_weight = f64::from(info.weight.div_ceil(2)) / 100.0;
     format!(
-        "{enlarge} Deleting keys frees space too. Otherwise {join}run `kvctl moves --wait`, and give node {id} a \
-            smaller share with `kvctl node weight {id} {half_weight}`, `kvctl rebalance plan` and \
-            `kvctl rebalance apply ID` with the plan's id. Do so for every full node, because a group accepts writes \
-            only if most of its nodes have space."
+        "{enlarge} {delete} Otherwise {join}run `kvctl moves --wait`, and give node {id} a smaller share with \
+            `kvctl node weight {id} {half_weight}`, `kvctl rebalance plan` and `kvctl rebalance apply ID` with the \
+            plan's id. Do so for every full node, because a group accepts writes only if most of its nodes have space."
     )
 }
 

@@ -214,8 +214,10 @@ impl Group {
     /// `NotLeader` if this replica is not the leader; `NotReady` if there is no link to the target; `NoQuorum` if the
     /// target does not catch up in time.
     pub async fn transfer(&self, to: NodeId, limit: Duration) -> Result<(), Error> {
-        let leading = self.replica.lease.view().leading.filter(|_| self.is_leader());
-        let Some(vote) = leading else { return Err(self.not_leader()) };
+        let Some(vote) = self.replica.lease.view().leading else { return Err(self.not_leader()) };
+        if !self.is_leader() {
+            return Err(self.not_leader());
+        }
         let target = self.status().members.into_iter().find(|m| m.node == to && m.voter);
         let Some(target) = target.filter(|member| member.replica != self.replica.me) else {
             return Err(Error::bad_request("node", format!("node {to} is not a voting follower")));

@@ -59,6 +59,7 @@ impl Setup {
             let problem = v1::FileProblem { problem, blocks_start: true, action: action.into() };
             self.set_problems(vec![problem]);
         };
+        let mut was_unchecked = false;
         loop {
             let own = Arc::clone(&self);
             let check = move || {
@@ -73,15 +74,18 @@ impl Setup {
                     check.await
                 }
             };
-            let Ok((mut problems, limit_bytes, returned)) = checked else {
+            let Ok((problems, limit_bytes, returned)) = checked else {
                 return report("has panicked", "Read the node's log, and report this as a bug.");
             };
             check_files = returned;
-            if problems.iter().any(is_out_of_descriptors) {
+            // Such a round says nothing about the files, so the known problems stay.
+            let is_unchecked = problems.iter().any(is_out_of_descriptors);
+            if !is_unchecked {
+                self.set_problems(problems);
+            } else if !was_unchecked {
                 tracing::warn!("cannot check the node's files; raise the open file limit");
-                problems.retain(|found| !is_out_of_descriptors(found));
             }
-            self.set_problems(problems);
+            was_unchecked = is_unchecked;
             *self.memory_limit_bytes.lock() = limit_bytes;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

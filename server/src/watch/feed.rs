@@ -76,11 +76,16 @@ impl Feeds {
     }
 
     /// The revision up to which no reader needs the history of `shard`.
-    pub(super) fn unneeded_through(&self, shard: ShardId, history: &HistorySummary) -> Revision {
+    pub(super) fn unneeded_through(
+        &self,
+        shard: ShardId,
+        history: &HistorySummary,
+        is_urgent: bool,
+    ) -> Revision {
         let feed = self.by_shard.lock().get(&shard).and_then(Weak::upgrade);
         match feed {
-            Some(feed) => feed.state.lock().listeners.unneeded_through(history),
-            None => Listeners::default().unneeded_through(history),
+            Some(feed) => feed.state.lock().listeners.unneeded_through(history, is_urgent),
+            None => Listeners::default().unneeded_through(history, is_urgent),
         }
     }
 

@@ -99,9 +99,11 @@ impl Listeners {
     }
 
     /// The revision up to which no reader needs the history.
-    pub(super) fn unneeded_through(&self, history: &HistorySummary) -> Revision {
+    pub(super) fn unneeded_through(&self, history: &HistorySummary, is_urgent: bool) -> Revision {
         // A reader of all keys may be a backup logger, which resumes from its last stored step and not from its cursor.
-        if history.records_all_keys {
+        // If space is urgent, the cursor of a connected one must do, because the alternative is to trim everything.
+        let trusts_cursor = is_urgent && self.prefix_lengths.contains_key(&0);
+        if history.records_all_keys && !trusts_cursor {
             return Revision(0);
         }
         // A broadcast reads for the muted listeners.

@@ -147,21 +147,25 @@ fn feed_skips_a_listener_only_past_history_that_certainly_does_not_concern_it() 
 fn history_is_needed_from_the_slowest_cursor_that_can_still_read_it() {
     let mut listeners = Listeners::default();
     let mut history = HistorySummary::default();
-    assert_eq!(listeners.unneeded_through(&history).0, u64::MAX);
+    assert_eq!(listeners.unneeded_through(&history, false).0, u64::MAX);
     for (watched, cursor) in [("a", 2), ("b", 5), ("c", 9)] {
         let slot = listeners.insert(Interest::new(&prefix(watched), &Arc::default(), 0));
         listeners.reached(slot, Revision(cursor));
     }
-    assert_eq!(listeners.unneeded_through(&history).0, 2);
+    assert_eq!(listeners.unneeded_through(&history, false).0, 2);
     history.head.trimmed = Revision(5);
-    assert_eq!(listeners.unneeded_through(&history).0, 5, "the first cursor is lost");
+    assert_eq!(listeners.unneeded_through(&history, false).0, 5, "the first cursor is lost");
     listeners.set_muted(1, true);
-    assert_eq!(listeners.unneeded_through(&history).0, 9, "the second is in a broadcast");
+    assert_eq!(listeners.unneeded_through(&history, false).0, 9, "the second is in a broadcast");
     let unread = listeners.insert(Interest::new(&prefix("d"), &Arc::default(), 0));
-    assert_eq!(listeners.unneeded_through(&history).0, 0, "a cursor is still unknown");
+    assert_eq!(listeners.unneeded_through(&history, false).0, 0, "a cursor is still unknown");
     listeners.remove(unread);
     history.records_all_keys = true;
-    assert_eq!(listeners.unneeded_through(&history).0, 0, "a logger may restart");
+    assert_eq!(listeners.unneeded_through(&history, true).0, 0, "a logger may return");
+    let logger = listeners.insert(Interest::new(&prefix(""), &Arc::default(), 0));
+    listeners.reached(logger, Revision(12));
+    assert_eq!(listeners.unneeded_through(&history, false).0, 0, "a logger may restart");
+    assert_eq!(listeners.unneeded_through(&history, true).0, 9, "a slower watcher keeps its place");
 }
 
 #[test]

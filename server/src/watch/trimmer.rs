@@ -3,8 +3,10 @@
 //! Replicas must hold the same rows, so the leader decides from the free space that its voters report, and proposes
 //! `TrimHistory`. Writes stop below one reserve of free space. Before that, the history shrinks in two stages:
 //!
-//! 1. Below two reserves, a shard drops the rows that its readers have passed.
-//! 2. Below one and a half, it drops the others too. A reader that needed them fails with `Compacted`.
+//! 1. Below two reserves, a shard drops the rows that its readers have passed. One that records all keys waits
+//!    until one and a half, because a backup logger that restarts needs rows that it has already read.
+//! 2. If the space stays below one and a half, it drops the others too. A reader that needed them fails with
+//!    `Compacted`.
 //!
 //! # Invariants
 //!
@@ -35,7 +37,7 @@ const ROUND: Duration = Duration::from_secs(1);
 /// Rows must be unneeded in this many rounds in a row, so that readers can reconnect, also to a new leader.
 const UNNEEDED_ROUNDS: usize = 4;
 /// The second stage needs this many urgent rounds in a row, because a compaction or the first stage may free the space.
-const URGENT_ROUNDS: usize = 6;
+const URGENT_ROUNDS: usize = 8;
 /// The histories that are left alone take at most this fraction (1/16) of a reserve in all.
 const SMALL_HISTORY_DIVISOR: u64 = 16;
 
@@ -101,13 +103,14 @@ async fn run_round(
         if disks.is_empty() {
             continue;
         }
+        let is_any_urgent = disks.iter().any(is_urgent);
         let mut releases = Vec::new();
         for shard in shards.all().into_iter().filter(|shard| shard.group == group.id()) {
             let Some(head) = shards.cached_head(shard.group, shard.id) else { continue };
             let history = shards.history_summary(&shard);
             let mut shortage = earlier.remove(&shard.id).unwrap_or_default();
             shortage
-                .record(feeds.unneeded_through(shard.id, &history), disks.iter().any(is_urgent));
+                .record(feeds.unneeded_through(shard.id, &history, is_any_urgent), is_any_urgent);
             let wanted =
                 disks.iter().map(|disk| shortage.release(disk, history.head.bytes, head.count));
             let through = wanted.max().unwrap_or_default();

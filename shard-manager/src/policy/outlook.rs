@@ -67,9 +67,14 @@ impl Observations {
         })
     }
 
+    /// The size of each shard's watch history, if it is measured.
+    pub(crate) fn shard_histories(&self) -> Option<&[u64]> {
+        self.measured.as_ref()?.history_bytes.as_deref()
+    }
+
     /// The size of each group's watch history. Empty if the shards are not measured.
     fn history_bytes(&self, state: &v1::ManagerState) -> BTreeMap<u64, u64> {
-        let sizes = self.measured.iter().flat_map(|measured| &measured.history_bytes);
+        let sizes = self.shard_histories().unwrap_or_default();
         let mut sums: BTreeMap<u64, u64> = BTreeMap::new();
         for (shard, bytes) in state.shards.iter().zip(sizes) {
             *sums.entry(shard.group).or_default() += bytes;
@@ -166,7 +171,8 @@ fn split_sizes(
     let weight = |shard: &v1::ShardRoute| {
         let Some(measured) = &seen.measured else { return 1 };
         let index = shard.slice as usize;
-        1 + u128::from(measured.bytes[index]) + u128::from(measured.history_bytes[index])
+        let history_bytes = seen.shard_histories().map_or(0, |sizes| sizes[index]);
+        1 + u128::from(measured.bytes[index]) + u128::from(history_bytes)
     };
     let mut totals: BTreeMap<u64, u128> = BTreeMap::new();
     for shard in &before.shards {
@@ -208,12 +214,15 @@ pub(crate) fn node_sizes(
         }
         by_node
     });
+    let history = |by_node: &BTreeMap<u32, u64>, node: NodeId| {
+        seen.shard_histories().is_some().then(|| by_node.get(&node.0).copied().unwrap_or(0))
+    };
     let size = |node: PlanNode| v1::WhatIfNode {
         node: node.id.0,
         bytes_before: bytes(before, node.id),
         bytes_after: bytes(after, node.id),
-        history_bytes_before: old_history.get(&node.id.0).copied().unwrap_or(0),
-        history_bytes_after: new_history.get(&node.id.0).copied().unwrap_or(0),
+        history_bytes_before: history(&old_history, node.id),
+        history_bytes_after: history(&new_history, node.id),
         available_bytes: seen.space.disks.get(&node.id).map(Disk::available_bytes),
         requests_per_second_before: rate(&old_leaders, node.id),
         requests_per_second_after: rate(&new_leaders, node.id),

@@ -84,7 +84,7 @@ fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v
         moves: work.moves,
         replicas_copied: work.replicas_copied,
         bytes_to_move: work.bytes,
-        history_bytes_to_move: work.history_bytes,
+        history_bytes_to_move: seen.shard_histories().is_some().then_some(work.history_bytes),
         bytes_stored,
         notes,
         merges: merging::planned(state).len() as u32,
@@ -96,7 +96,7 @@ fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v
 fn space_warning(before: &v1::ManagerState, forecast: &v1::WhatIfReply) -> Option<String> {
     let is_tight = |node: &&v1::WhatIfNode| {
         let added_bytes = node.bytes_after.saturating_sub(node.bytes_before)
-            + node.history_bytes_after.saturating_sub(node.history_bytes_before);
+            + node.history_bytes_after().saturating_sub(node.history_bytes_before());
         node.available_bytes
             .is_some_and(|available| available < space_for_copies(added_bytes, false))
     };

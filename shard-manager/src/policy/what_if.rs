@@ -109,7 +109,7 @@ pub fn predict(
         moves: work.moves,
         replicas_copied: work.replicas_copied,
         bytes_to_move: work.bytes,
-        history_bytes_to_move: work.history_bytes,
+        history_bytes_to_move: seen.shard_histories().is_some().then_some(work.history_bytes),
         bytes_stored: state.groups.iter().map(stored).fold(0, u64::saturating_add),
         notes,
         merges,

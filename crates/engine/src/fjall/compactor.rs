@@ -31,6 +31,8 @@ use super::{is_environmental, layout, read_failed, sweep};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after an abandoned merge, and between attempts to restore the stored strategy.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A fault that lasts abandons many compactions, so each warning is followed by this long without another.
+const WARNING_PAUSE_US: u64 = 60_000_000;
 /// The pause after a survey is this many times its duration, within the limits below.
 const SURVEY_PAUSE_FACTOR: u64 = 30;
 const MIN_SURVEY_PAUSE_US: u64 = 500_000;
@@ -45,6 +47,8 @@ const TOP_TURN: u64 = 4;
 const MAX_OPTIONAL_RUNS: usize = 12;
 /// The limit for early flushes is higher, so that deletes reach the tables while merges are deferred.
 const MAX_FLUSHED_RUNS: usize = 19;
+/// The limit for sweeps of mostly dead tables while merges are deferred. The writer stalls at 24.
+const MAX_DEFERRED_RUNS: usize = 23;
 /// The limit for a sweep that expects to copy nothing, or that writes would starve. fjall blocks writers at 30.
 const MAX_RUNS: usize = 27;
 /// The runs of a deferred level 0 are merged with each other at this number.
@@ -90,6 +94,7 @@ pub(super) struct Compactor {
     merges: u64,
     next_quiet_us: u64,
     backoff: u64,
+    next_warning_us: u64,
     /// Whether the files of replaced tables may still exist.
     has_replaced: bool,
 }
@@ -112,6 +117,7 @@ impl Compactor {
                 + MIN_QUIET_US
                 + shared.keyspace.disk_space() / REWRITTEN_BYTES_PER_US,
             backoff: 1,
+            next_warning_us: 0,
             has_replaced: false,
         }
     }
@@ -180,6 +186,7 @@ impl Compactor {
         let next =
             levels::next(tree, &self.survey, shared.options.table_bytes(), room, prefers_top);
         let is_due = !matches!(next, Next::Idle);
+        let lacks_space = matches!(next, Next::Deferred);
         let mut is_done = false;
         if let Next::Merge(strategy) = next {
             self.merges += 1;
@@ -197,7 +204,7 @@ impl Compactor {
         if !is_deferred {
             return Ok(is_done);
         }
-        if !was_deferred {
+        if lacks_space && !was_deferred {
             tracing::warn!(free_bytes = room.free, "a compaction is waiting for disk space");
         }
         shared.throttle.note_waiting();
@@ -206,7 +213,7 @@ impl Compactor {
 
     /// Merges the runs of level 0 with each other, to keep deletes flowing or to free their dead rows on a full disk.
     fn collapse(&mut self, room: Room) -> ::fjall::Result<bool> {
-        let shared = &self.shared;
+        let shared = Arc::clone(&self.shared);
         let tree = &shared.keyspace.tree;
         let runs = tree.l0_run_count();
         let level_0 = self.survey.estimate(Tables::of(tree).level(0));
@@ -304,7 +311,12 @@ impl Compactor {
             if !room.fits(needed_bytes) {
                 continue;
             }
-            if runs >= if swept.live() > 0 { max_runs } else { MAX_RUNS } {
+            let max_runs = match swept.live() {
+                0 => MAX_RUNS,
+                live if is_deferred && live <= swept.dead => MAX_DEFERRED_RUNS,
+                _ => max_runs,
+            };
+            if runs >= max_runs {
                 self.victims.push_front(id);
                 break;
             }
@@ -373,7 +385,7 @@ impl Compactor {
 
     /// Runs a compaction, and returns whether it finished.
     fn attempt(
-        &self,
+        &mut self,
         kind: Kind,
         room: Room,
         should_cancel: impl Fn() -> bool + 'static,
@@ -390,7 +402,11 @@ impl Compactor {
             return Err(error);
         }
         if !shared.control.is_stopped() {
-            tracing::warn!(?kind, %error, "a compaction was abandoned, and has dropped nothing");
+            let now_us = self.clock.monotonic_us();
+            if now_us >= self.next_warning_us {
+                self.next_warning_us = now_us + WARNING_PAUSE_US;
+                tracing::warn!(?kind, %error, "a compaction was abandoned, and has dropped nothing");
+            }
             drop(read_failed(shared, (Unbounded, Unbounded), error));
         }
         if kind == Kind::Merge {

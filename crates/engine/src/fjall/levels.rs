@@ -70,7 +70,13 @@ pub(super) fn next(
             let estimate = survey.estimate(tables.all().filter(is_input));
             // A merge drops only the rows that its own input hides.
             let has_newest = tables.level(0).any(|table| is_input(&table));
-            room.fits(if has_newest { estimate.merged() } else { estimate.bytes })
+            if !has_newest {
+                room.fits(estimate.bytes)
+            } else if usize::from(input.dest_level) == LAST_LEVEL {
+                room.fits(estimate.live())
+            } else {
+                room.fits(estimate.merged())
+            }
         }
         Choice::Move(_) => room.fits(0),
         Choice::Drop(_) | Choice::DoNothing => false,

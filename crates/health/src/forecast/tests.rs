@@ -76,6 +76,12 @@ fn watch_history_takes_room_but_does_not_raise_the_growth() {
     let forecast = forecast_disk(&sizes, &watched, at(72));
     assert_eq!(forecast.disk_bytes_per_day, 3 << 30);
     assert_eq!(forecast.room_bytes, 69 * GIB);
+
+    for sample in &mut sizes.samples {
+        sample.stored_bytes = (sample.live_bytes + sample.history_bytes) / 4;
+    }
+    let compressed = forecast_disk(&sizes, &watched, at(72));
+    assert_eq!(compressed.room_bytes, 100 * GIB - (steady(72) + 2 * GIB) / 4);
 }
 
 #[test]

@@ -95,3 +95,14 @@ fn full_node_gets_a_smaller_share_only_after_another_can_take_its_replicas() {
         assert!(action.contains(expected), "{zones:?}: {action}");
     }
 }
+
+#[test]
+fn deletions_are_promised_to_help_only_if_no_majority_continues_without_the_node() {
+    for (full, may_fall_behind) in [(1, true), (2, false)] {
+        let evidence = evidence(3, |sample| {
+            sample.status.nodes[..full].iter_mut().for_each(|node| node.is_disk_full = Some(true));
+        });
+        let action = &diagnose(&evidence).unwrap().findings[0].action;
+        assert_eq!(action.contains("fallen too far behind"), may_fall_behind, "{action}");
+    }
+}

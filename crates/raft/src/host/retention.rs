@@ -65,7 +65,8 @@ impl Retention {
         }
     }
 
-    /// Allows `bytes` even on a full disk, because a follower that is full too has no room for a snapshot.
+    /// Raises the disk's limit to `bytes`, because a follower that is full too has no room for a snapshot. The other
+    /// limits still apply.
     pub(super) fn with_floor(self, bytes: u64) -> Self {
         Self { disk_bytes: self.disk_bytes.max(bytes), ..self }
     }
@@ -155,5 +156,17 @@ mod tests {
         assert_eq!(limit_gib(260, 0, u64::MAX), 0);
         assert_eq!(limit_gib(260, 4_000, 102_400), 100);
         assert_eq!(limit_gib(260, 4_000, 1), 4);
+    }
+
+    #[test]
+    fn full_disk_retains_up_to_its_floor() {
+        let full = Retention::new(
+            1 << 20,
+            u64::MAX,
+            &WalStats::default(),
+            Space { free: 0, total: 1 << 30 },
+        );
+        assert_eq!(full.limit(0).bytes, 0);
+        assert_eq!(full.with_floor(4 << 20).limit(0).bytes, 4 << 20);
     }
 }

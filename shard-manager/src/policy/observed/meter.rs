@@ -21,7 +21,8 @@ const AVERAGE_MS: u64 = 2_000;
 #[derive(Clone, Debug, Default)]
 pub struct Measurements {
     pub bytes: Vec<u64>,
-    pub history_bytes: Vec<u64>,
+    /// `None` if an older release leads any shard.
+    pub history_bytes: Option<Vec<u64>>,
     pub rates: Vec<u64>,
 }
 
@@ -29,7 +30,7 @@ pub struct Measurements {
 struct Reading {
     at_ms: Option<u64>,
     bytes: u64,
-    history_bytes: u64,
+    history_bytes: Option<u64>,
     /// The moving average, in thousandths of a request per second.
     milli_rate: u64,
     /// The requests and the reported time in the open window.
@@ -58,8 +59,7 @@ impl Meter {
         }
         let mut histories = led.history_bytes.iter().copied();
         for ((shard, bytes), requests) in led.shards.iter().zip(&led.bytes).zip(&led.requests) {
-            // Older releases report no history.
-            let history_bytes = histories.next().unwrap_or(0);
+            let history_bytes = histories.next();
             let Some(reading) = self.shards.get_mut(*shard as usize) else { continue };
             let past_ms = if reading.at_ms.is_some() { AVERAGE_MS } else { 0 };
             let weighted = reading.milli_rate * past_ms + requests * 1_000_000;

@@ -62,7 +62,8 @@ fn added_nodes_get_their_share_after_repairs_and_splits() {
 fn watch_history_is_predicted_apart_from_the_live_bytes() {
     let state = cluster(&[""], true);
     // An older release reports no history.
-    for (history_bytes, factor) in [(vec![5 * SHARD_BYTES; 128], 5), (Vec::new(), 0)] {
+    for (history_bytes, factor) in [(vec![5 * SHARD_BYTES; 128], Some(5)), (Vec::new(), None)] {
+        let history_of = |bytes: u64| factor.map(|factor: u64| factor * bytes);
         let led = v1::LedShards {
             shards: (0..128).collect(),
             bytes: vec![SHARD_BYTES; 128],
@@ -76,10 +77,10 @@ fn watch_history_is_predicted_apart_from_the_live_bytes() {
         let reply = predict(&state, &seen, 10, &add(3)).unwrap();
         assert_eq!(reply.bytes_stored, DATA_BYTES);
         assert!(reply.bytes_to_move > 0);
-        assert_eq!(reply.history_bytes_to_move, factor * reply.bytes_to_move);
+        assert_eq!(reply.history_bytes_to_move, history_of(reply.bytes_to_move));
         for node in reply.nodes {
-            assert_eq!(node.history_bytes_before, factor * node.bytes_before);
-            assert_eq!(node.history_bytes_after, factor * node.bytes_after);
+            assert_eq!(node.history_bytes_before, history_of(node.bytes_before));
+            assert_eq!(node.history_bytes_after, history_of(node.bytes_after));
         }
     }
 }

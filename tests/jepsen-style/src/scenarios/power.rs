@@ -4,7 +4,7 @@
 //! queue keeps the engines sweeping. The nodes hold the same rows and sweep at about the same time, so each crash comes
 //! as soon as one of them reports a sweep.
 //!
-//! Pass criteria: every engine reopens, every node serves again, no acknowledged write is lost, and no log far exceeds
+//! Pass criteria: every engine reopens, every node serves again, no acknowledged write is lost, and every log returns to
 //! its budget. sled may fail to open, because nodes rebuild it from checkpoint files. On fjall, no deleted entry of the
 //! queue returns, and the nodes have swept both before kills and before power cuts.
 
@@ -108,7 +108,8 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
         }
         nodes::start_all(cluster)?;
         cluster.wait_ready().await?;
-        check_logs(cluster)?;
+        // The queue can write more than the budget between two purges, and is paused now.
+        wait_for("the logs are purged", READY, || async { check_logs(cluster) }).await?;
         let quarantined = quarantined_engines(cluster)?;
         ensure!(
             quarantined.is_empty() || options.engine == "sled",

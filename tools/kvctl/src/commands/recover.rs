@@ -188,10 +188,7 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let mut view = RecoverView::new(args, reply);
     let status = client.status(false).await;
     let cluster = status.as_ref().ok().and_then(|status| Cluster::new(status).ok());
-    match &cluster {
-        Some(cluster) => warn_of_panics(cluster),
-        None => tell(NO_STATUS),
-    }
+    tell(&restart_warning(cluster.as_ref()));
     let warning = cluster.as_ref().and_then(|cluster| other_losses(cluster, &args.lost));
     if let Some(warning) = warning.as_ref().filter(|_| !has_work) {
         return Err(Error::bad_request("lost", warning.clone()));
@@ -260,10 +257,11 @@ async fn check_not_serving(
     Ok(running.warnings())
 }
 
-fn warn_of_panics(cluster: &Cluster<'_>) {
-    if let Some(restart) = restart_advice(cluster) {
-        tell(&format!("warning: a recovery may be unnecessary. {restart}\n"));
-    }
+/// Warns if a restart may be enough, or if that is unknown. The text is empty otherwise.
+fn restart_warning(cluster: Option<&Cluster<'_>>) -> String {
+    let Some(cluster) = cluster else { return NO_STATUS.to_owned() };
+    let Some(restart) = restart_advice(cluster) else { return String::new() };
+    format!("warning: a recovery may be unnecessary. {restart}\n")
 }
 
 /// Describes the nodes beyond `lost` without which groups have no majority now.
@@ -306,7 +304,7 @@ async fn explain(client: &Client, error: Error) -> Error {
     }
     let Ok(status) = client.status(false).await else { return error };
     let Ok(cluster) = Cluster::new(&status) else { return error };
-    warn_of_panics(&cluster);
+    tell(&restart_warning(Some(&cluster)));
     if !cluster.may_have_lost_manager() {
         return error;
     }
@@ -423,6 +421,11 @@ mod tests {
         let without = advice(&[2, 3], false, "a:1");
         let both = format!("\n  annulus init --adopt --force --endpoints a:1{recover}");
         assert!(without.ends_with(&both), "{without}");
+    }
+
+    #[test]
+    fn checks_that_lack_a_status_are_not_skipped_in_silence() {
+        assert!(restart_warning(None).starts_with("warning: the cluster's status is unavailable"));
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub struct ForecastView {
     merges: u32,
     replicas_copied: u32,
     bytes_to_move: u64,
-    history_bytes_to_move: u64,
+    history_bytes_to_move: Option<u64>,
     bytes_stored: u64,
     /// The size of the copies that find no place. `None` if the manager reports no sizes.
     bytes_without_space: Option<u64>,
@@ -74,8 +74,8 @@ struct NodeSizeView {
     node: u32,
     bytes_before: u64,
     bytes_after: u64,
-    history_bytes_before: u64,
-    history_bytes_after: u64,
+    history_bytes_before: Option<u64>,
+    history_bytes_after: Option<u64>,
     /// The free space above the disk reserve now, if it is known.
     available_bytes: Option<u64>,
     /// The load of the shards that the node should lead, if they are measured.
@@ -136,8 +136,8 @@ impl ForecastView {
     /// The text that follows the size of the data to move.
     fn history_suffix(&self) -> String {
         match self.history_bytes_to_move {
-            0 => String::new(),
-            bytes => format!(", plus {} of watch history", human_bytes(bytes)),
+            None | Some(0) => String::new(),
+            Some(bytes) => format!(", plus {} of watch history", human_bytes(bytes)),
         }
     }
 
@@ -423,7 +423,7 @@ node  size before  size after  available now  missing  requests/s before  reques
             merges: 1,
             replicas_copied: 4,
             bytes_to_move: 4 << 20,
-            history_bytes_to_move: 2 << 20,
+            history_bytes_to_move: Some(2 << 20),
             bytes_stored: 15 << 20,
             notes: vec!["moves are paused".to_owned()],
             ..Default::default()

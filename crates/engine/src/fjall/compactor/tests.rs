@@ -126,6 +126,52 @@ fn merge_that_does_not_fit_waits_without_stalling_small_writes() {
 }
 
 #[test]
+fn mostly_dead_tables_are_swept_although_many_runs_wait_for_space() {
+    with_store(MEMTABLE_BYTES, |store| {
+        let mut compactor = fill(store);
+        for run in 0..MAX_OPTIONAL_RUNS as u32 {
+            store.put((2_000 + run..3_000).step_by(20), 2_000);
+            store.flush();
+        }
+        store.delete((0..2_000).filter(|number| number % 7 > 1));
+        store.flush();
+        let before = bytes(store);
+        finish(&mut compactor, Room { free: 400_000, reserve: 1 << 20 });
+        assert!(store.engine.stats().is_compaction_deferred);
+        assert!(bytes(store) < before - 600_000, "{} of {before}", bytes(store));
+    });
+}
+
+#[test]
+fn merge_into_the_last_level_needs_no_space_for_its_tombstones() {
+    with_store(16 << 20, |store| {
+        store.put([0], 8);
+        store.settle(MEMTABLE_BYTES);
+        for run in 1..5 {
+            store.delete((run..20_000).step_by(4));
+            store.flush();
+        }
+        finish(&mut Compactor::new(store.shared), Room { free: 30_000, reserve: 1 << 20 });
+        assert_eq!(store.tree.l0_run_count(), 0);
+    });
+}
+
+#[test]
+fn lasting_fault_is_logged_once_a_minute() {
+    with_store(MEMTABLE_BYTES, |store| {
+        let mut compactor = Compactor::new(store.shared);
+        let fail = || Err(std::io::Error::from(ErrorKind::StorageFull).into());
+        let mut abandon = || {
+            assert!(!compactor.attempt(Kind::Sweep, AMPLE, || false, fail).unwrap());
+            compactor.next_warning_us
+        };
+        let after_first = abandon();
+        assert!(after_first >= WARNING_PAUSE_US);
+        assert_eq!(abandon(), after_first);
+    });
+}
+
+#[test]
 fn dead_level_0_is_freed_although_it_exceeds_the_free_space() {
     with_store(16 << 20, |store| {
         let mut compactor = fill(store);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use annulus_types::halt::{PANICKED, PANICKED_OPENING};
-use annulus_types::{NodeId, ReplicaId, ShardId};
+use annulus_types::{ErrorKind, NodeId, ReplicaId, ShardId};
 use bytes::Bytes;
 
 use crate::error::HostError;
@@ -26,6 +26,8 @@ async fn leader_that_panics_halts_and_works_again_after_a_restart() {
         assert_eq!(cluster.group(1).status().halted.as_deref(), Some(PANICKED));
         assert!(!cluster.group(1).is_leader(), "it would draw requests away from its successor");
         assert_ne!(cluster.group(1).status().leader, Some(NodeId(1)));
+        let refused = cluster.group(1).transfer(NodeId(2), ms(100)).await.unwrap_err();
+        assert!(matches!(refused.kind, ErrorKind::NotLeader { .. }), "{refused}");
         let closed =
             cluster.host(1).close_failed_replica(cluster.group(1).id(), ReplicaId(9), false).await;
         assert!(matches!(closed, Err(HostError::Occupied(_))), "{closed:?}");

@@ -122,7 +122,7 @@ impl World {
             shards: (0..SHARDS as u64).collect(),
             requests: (0..SHARDS).map(noisy).collect(),
             bytes: self.bytes.clone(),
-            history_bytes: Vec::new(),
+            history_bytes: Default::default(),
             interval_ms: MINUTE_MS,
         };
         self.observed.meter.record(&self.state, &led, self.now_ms);
