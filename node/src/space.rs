@@ -30,8 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const RUNS_TO_REFUSE_GROWTH: u64 = 10;
 /// At this many it stops leading and pauses log entries. Flushed deletions may reach 19, and the engine stalls at 24.
 const RUNS_TO_PAUSE_ENTRIES: u64 = 20;
-/// The engine limits a memtable to this fraction of the disk (1/64).
-const MEMTABLE_DISK_DIVISOR: u64 = 64;
+/// The ballast covers a flush of at most this fraction of the disk (1/16), which is four memtables on a small one.
+const FLUSH_DISK_DIVISOR: u64 = 16;
 /// Compactions are attributed to a new replica until this long after it has become a voter.
 const COMPACTION_GRACE_US: u64 = 60_000_000;
 
@@ -113,7 +113,7 @@ async fn grow_ballast(local: &Local, space: Space, engine_bytes: u64) {
         return;
     }
     let memtable_bytes = FjallOptions::within(options.memory.engine).memtable_bytes;
-    let flush_bytes = engine_bytes.min(2 * memtable_bytes.min(space.total / MEMTABLE_DISK_DIVISOR));
+    let flush_bytes = engine_bytes.min(2 * memtable_bytes).min(space.total / FLUSH_DISK_DIVISOR);
     let room_bytes = ballast_room(space.free, reserve(options, space.total));
     let env = local.env.clone();
     let dir = options.data_dir.clone();
@@ -130,6 +130,7 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
     let mut free_level = DiskSpace::Ample;
     let at_start = *local.space.lock();
     if let Some(space) = at_start {
+        host.options().own.set_space(space);
         host.set_disk_reserve(space.reserve_bytes);
         // Otherwise the first writes could use up the space of a released ballast.
         host.set_disk_space(classify(level, space.free_bytes, space.reserve_bytes));

@@ -519,10 +519,12 @@ impl Engine for FjallEngine {
     }
 
     fn stats(&self) -> EngineStats {
+        let bytes = self.shared.disk_bytes.load(Ordering::Relaxed);
         EngineStats {
-            bytes: self.shared.disk_bytes.load(Ordering::Relaxed),
+            bytes,
             uncompacted_runs: self.shared.throttle.runs() as u64,
-            dead_bytes: *self.shared.status.dead_bytes.lock(),
+            // The estimate may be older than the last sweep.
+            dead_bytes: self.shared.status.dead_bytes.lock().map(|dead| dead.min(bytes)),
             sweeps: self.shared.status.sweeps.load(Ordering::Relaxed),
             is_compaction_deferred: self.shared.status.is_deferred.load(Ordering::Relaxed),
         }

@@ -96,7 +96,7 @@ fn full_disk(id: u32, Space { used, free, total }: Space) -> Option<Finding> {
     let is_low = free < MIN_FREE_BYTES.min(total / 2);
     (is_low || percent(used, used + free) >= MAX_USE_PERCENT).then(|| {
         let (free, used) = (human_bytes(free), human_bytes(used));
-        let problem = format!("The disk of node {id} is nearly full: {free} is free, and the node uses {used}.");
+        let problem = format!("The disk of node {id} is nearly full: {free} is free, and its engine and log use {used}.");
         let action = "Enlarge the disk, remove other programs' files, delete keys or add nodes. The node frees the \
             space of deleted and moved data by itself.";
         Finding::new("low-disk-space", Some(id), problem, action).critical_if(is_low)

@@ -8,6 +8,9 @@
 //! 3. A replica whose own disk is almost full gives up leadership if it can, and rejects entries if the others form a
 //!    quorum without it. It keeps serving its current state and catches up when space is freed.
 //!
+//! These limits take up to a second to reach the leaders. Leaders therefore pace their entries by their own free space,
+//! so that the writes of that second fit in the reserve. This slows only small or full disks.
+//!
 //! Callers of the group decide which operations add data.
 
 use std::sync::Arc;
@@ -22,6 +25,9 @@ use crate::group::Group;
 use crate::host::Host;
 use crate::host::options::Options;
 use crate::replica::disk_space::{DiskSpace, NodeDiskSpace};
+
+/// A byte goes to the log, a journal and a table, and one second of writes may take half of the free space.
+const PACE_DIVISOR: u64 = 6;
 
 /// Derives the log budget and each replica's limits from the free disk space.
 pub(crate) struct DiskLimits {
@@ -115,5 +121,21 @@ impl DiskLimits {
             || (self.disk_space.is_at_most(DiskSpace::Little) && self.is_backlogged(group));
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
+        if let Some(space) = self.links.space(own).filter(|space| space.reserve_bytes > 0) {
+            // With one group per node, a disk takes the writes of as many groups as each has members.
+            let rate = node_pace(space, is_group_short) / members.len().max(1) as u64;
+            replica.disk_limits.bytes_per_second.store(rate.max(1), Ordering::Relaxed);
+        }
     }
+}
+
+/// The bytes per second that a node's disk may receive.
+fn node_pace(space: v1::NodeSpace, is_group_short: bool) -> u64 {
+    let rate = space.free_bytes.max(space.reserve_bytes) / PACE_DIVISOR;
+    if !is_group_short {
+        return rate;
+    }
+    // Deletions take space before they free any, so they slow down as they use up the reserve.
+    let share = (space.free_bytes as f64 / space.reserve_bytes as f64).min(1.0);
+    (rate as f64 * share * share) as u64
 }

@@ -2,7 +2,7 @@
 //!
 //! `host::disk_limits` sets both.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// How much free space a node's disk has, ordered from least to most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,10 +44,18 @@ pub(crate) struct ReplicaDiskLimits {
     /// No quorum of the group has enough disk space.
     pub(crate) is_group_short: AtomicBool,
     pub(crate) rejects_entries: AtomicBool,
+    /// The rate at which a leader may propose operations, or 0 if the disk is not measured.
+    pub(crate) bytes_per_second: AtomicU64,
 }
 
 impl ReplicaDiskLimits {
     pub(crate) fn rejects_entries(&self) -> bool {
         self.rejects_entries.load(Ordering::Relaxed)
+    }
+
+    /// The time that proposing `bytes` should take at least.
+    pub(crate) fn pace_us(&self, bytes: usize) -> u64 {
+        let rate = self.bytes_per_second.load(Ordering::Relaxed);
+        (bytes as u64 * 1_000_000).checked_div(rate).unwrap_or(0)
     }
 }

@@ -114,6 +114,9 @@ fn text(report: &Report) -> String {
         for line in storage_table(&report.storage).lines() {
             let _ = writeln!(out, "  {line}");
         }
+        out.push_str(
+            "  The engine's journal, the ballast file and snapshots take further space.\n",
+        );
     }
     if !report.capacity.summary.is_empty() {
         let _ = write!(out, "\nCapacity:\n  {}\n", report.capacity.summary.join("\n  "));

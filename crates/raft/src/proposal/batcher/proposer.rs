@@ -10,7 +10,7 @@
 //! The clock keeps running through a leader change (`clock`).
 //!
 //! An entry's time is read after its operations are dequeued, so a TTL never starts before its request. Entries are
-//! paced while a backlog of keys expires (`expiry`).
+//! paced while a backlog of keys expires (`expiry`), and on a small or full disk (`host::disk_limits`).
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -47,6 +47,11 @@ const TIME_RETRY_US: u64 = 100_000;
 /// renewed later than ours.
 const LEASE_RETRY: Duration = Duration::from_millis(20);
 
+/// Operations may be this far ahead of the disk's pace, so that small entries need no timer.
+const DISK_BURST_US: u64 = 50_000;
+/// Limits the pause after an entry, so that deletions continue at any pace.
+const MAX_DISK_PAUSE_US: u64 = 1_000_000;
+
 /// Closes the queue when the batcher task exits.
 struct CloseOnExit<'a>(&'a Batcher);
 
@@ -76,6 +81,7 @@ pub(crate) async fn run(
         hinter: &hinter,
         lease,
         not_before,
+        paced_until_us: 0,
     }
     .run()
     .await;
@@ -90,6 +96,8 @@ struct Proposer<'a> {
     hinter: &'a Hinter,
     lease: watch::Receiver<LeaseView>,
     not_before: NotBefore,
+    /// When the proposed operations would end at the disk's pace.
+    paced_until_us: u64,
 }
 
 impl Proposer<'_> {
@@ -137,7 +145,8 @@ impl Proposer<'_> {
         let is_time_due = pause == Some(Duration::ZERO);
         let queue = self.batcher.queue.lock();
         if !queue.is_empty() {
-            pause = Some(until(self.not_before.operations_us));
+            let paced_us = self.paced_until_us.saturating_sub(DISK_BURST_US);
+            pause = Some(until(self.not_before.operations_us.max(paced_us)));
         }
         (pause.map(|pause| pause.max(until(queue.held_until_us))), is_time_due)
     }
@@ -155,6 +164,10 @@ impl Proposer<'_> {
             } else {
                 batcher.take_timed(vote)
             };
+            let bytes = taken.iter().map(QueuedOperation::size).sum();
+            let paced_us =
+                self.paced_until_us.max(began_us) + batcher.replica.disk_limits.pace_us(bytes);
+            self.paced_until_us = paced_us.min(began_us + MAX_DISK_PAUSE_US);
             let has_operations = !taken.is_empty();
             if is_time_due || has_operations {
                 let is_applied = self.propose_one(vote, taken, time_ms).await;

@@ -1,5 +1,6 @@
 //! Tests with full and nearly full disks (N4).
 
+use annulus_proto::v1;
 use annulus_types::{ErrorKind, NodeId};
 
 use crate::replica::disk_space::DiskSpace;
@@ -55,4 +56,28 @@ async fn node_with_a_full_disk_rejects_log_entries_and_gives_up_leadership() {
     cluster.host(1).set_disk_space(DiskSpace::None);
     let leader = cluster.leader_among(&[2, 3]).await;
     cluster.propose(leader, "x", 2, TIMEOUT).await.expect("two nodes are a majority");
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_paces_its_entries_by_its_free_space() {
+    let cluster = Box::pin(TestCluster::new(3, 97, Weakened::default())).await;
+    let name = "x".repeat(10_000);
+    // At the reserve, the pace is one of these writes in 100 ms.
+    for (free_bytes, space, expected_ms) in [
+        (1 << 30, DiskSpace::Ample, 0..500),
+        (1_800_000, DiskSpace::Little, 900..1_200),
+        (900_000, DiskSpace::Reserve, 3_900..4_400),
+        (0, DiskSpace::None, 9_000..11_000),
+    ] {
+        let measured = v1::NodeSpace { free_bytes, reserve_bytes: 1_800_000, is_full: false };
+        cluster.host(1).options().own.set_space(measured);
+        (1..=3).for_each(|node| cluster.host(node).set_disk_space(space));
+        pass(ms(1_000)).await;
+        let started = tokio::time::Instant::now();
+        for value in 0..=10 {
+            cluster.propose(1, &name, value, TIMEOUT).await.unwrap();
+        }
+        let virtual_ms = started.elapsed().as_millis();
+        assert!(expected_ms.contains(&virtual_ms), "{virtual_ms} ms with {free_bytes} bytes free");
+    }
 }
