@@ -33,6 +33,7 @@ from support.waiting import wait_until
 MIB = 1 << 20
 SMALL_NODE = ENVIRONMENT | {
     "ANNULUS_MEMORY": "64MiB",
+    "ANNULUS_VERIFY_EVERY": "30s",
     "ANNULUS_WAL_BUDGET": "16MiB",
     "ANNULUS_WAL_SEGMENT_BYTES": "2MiB",
 }

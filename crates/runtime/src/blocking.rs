@@ -1,17 +1,75 @@
 //! Runs disk I/O and CPU-heavy work without stalling other async tasks.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::io;
+use std::sync::mpsc::sync_channel;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, block_in_place, spawn_blocking, yield_now};
+
+/// Calls of [`in_place`] belong to one burst if they are less than this far apart.
+const BURST_GAP: Duration = Duration::from_micros(200);
+/// A burst waits for its handover at this call, and again whenever its length has doubled.
+const BURST_CALLS: u64 = 8;
+/// Limits that wait, because the operating system may refuse the thread.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// The length of this thread's current burst, and when its last call ended.
+    static BURST: Cell<Option<(u64, Instant)>> = const { Cell::new(None) };
+    static IS_IN_PLACE: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Runs blocking work in the calling task, after moving the thread's other tasks to another worker. Outside a
 /// multi-threaded runtime, it simply calls `work`.
 pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) if !IS_IN_PLACE.get() => {
+            let call = BurstCall::begin();
+            block_in_place(|| {
+                call.wait_for_handover();
+                work()
+            })
+        }
         _ => work(),
+    }
+}
+
+/// Keeps a burst of short calls from starting a thread each.
+///
+/// tokio asks for a thread to take over the worker, and takes the worker back if the call ends first. The next call
+/// then asks for another thread. Under any load these never exit, because tokio uses its threads in turn, and each keeps
+/// megabytes of allocator pages. Once a thread has taken over, the task's further calls need none.
+struct BurstCall {
+    number: u64,
+}
+
+impl BurstCall {
+    fn begin() -> Self {
+        let number = match BURST.get() {
+            Some((calls, ended)) if ended.elapsed() < BURST_GAP => calls + 1,
+            _ => 1,
+        };
+        IS_IN_PLACE.set(true);
+        Self { number }
+    }
+
+    fn wait_for_handover(&self) {
+        if self.number >= BURST_CALLS && self.number.is_power_of_two() {
+            // Blocking jobs start in order, so this one follows the handover.
+            let (started, has_started) = sync_channel::<()>(0);
+            drop(spawn_blocking(move || drop(started)));
+            let _ = has_started.recv_timeout(HANDOVER_TIMEOUT);
+        }
+    }
+}
+
+impl Drop for BurstCall {
+    fn drop(&mut self) {
+        IS_IN_PLACE.set(false);
+        BURST.set(Some((self.number, Instant::now())));
     }
 }
 
@@ -66,5 +124,30 @@ impl Blocking {
             Ok(runtime) if self == Self::Aside => drop(runtime.spawn_blocking(work)),
             Ok(_) | Err(_) => work(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn burst_of_short_calls_starts_few_threads() {
+        let threads = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&threads);
+        // Threads start as slowly as on a busy machine.
+        let start = move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(50));
+        };
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(1).on_thread_start(start).build().unwrap();
+        let burst = runtime.spawn(async { (0..1_000).for_each(|_| in_place(|| ())) });
+        runtime.block_on(burst).unwrap();
+        drop(runtime);
+        assert!(threads.load(Ordering::Relaxed) < 50, "{threads:?}");
     }
 }

@@ -3,6 +3,8 @@
 //! Unlike tokio's blocking pool, it never panics if a thread is refused. The job then waits for one of the pool's
 //! threads, or goes back to the caller if the pool has none. Callers bound the queue.
 //!
+//! A job wakes the thread that became idle last, so that the surplus threads of a burst time out under a light load too.
+//!
 //! Invariant: while a job is queued, the pool has a thread.
 
 use std::collections::VecDeque;
@@ -28,12 +30,13 @@ pub struct ThreadPool {
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    changed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
+    /// Wakes each idle thread. The last one became idle last.
+    idle: Vec<Arc<Condvar>>,
     threads: usize,
     min_threads: usize,
     is_closed: bool,
@@ -67,8 +70,9 @@ impl ThreadPool {
     /// Returns the job if the pool has no thread and cannot start one.
     pub fn submit<F: FnOnce() + Send + 'static>(&self, job: F) -> Result<(), F> {
         let mut state = self.shared.state.lock();
-        let was_idle = self.shared.changed.notify_one();
-        if !was_idle && state.threads < self.max_threads {
+        if let Some(wake) = state.idle.pop() {
+            wake.notify_one();
+        } else if state.threads < self.max_threads {
             // A refusal matters only if it leaves the pool empty.
             let _ = self.grow(&mut state);
         }
@@ -94,6 +98,7 @@ impl ThreadPool {
 impl Shared {
     fn work(&self) {
         let mut state = self.state.lock();
+        let wake = Arc::new(Condvar::new());
         let mut has_timed_out = false;
         loop {
             if let Some(job) = state.jobs.pop_front() {
@@ -104,7 +109,11 @@ impl Shared {
                 state.threads -= 1;
                 return;
             } else {
-                has_timed_out = self.changed.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
+                state.idle.push(Arc::clone(&wake));
+                has_timed_out = wake.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
+                if has_timed_out {
+                    state.idle.retain(|other| !Arc::ptr_eq(other, &wake));
+                }
             }
         }
     }
@@ -112,8 +121,11 @@ impl Shared {
 
 impl Drop for ThreadPool {
     fn drop(&mut self) {
-        self.shared.state.lock().is_closed = true;
-        self.shared.changed.notify_all();
+        let mut state = self.shared.state.lock();
+        state.is_closed = true;
+        for wake in state.idle.drain(..) {
+            wake.notify_one();
+        }
     }
 }
 
@@ -137,6 +149,22 @@ mod tests {
         let pool = ThreadPool::new("test", 8).with_stack_bytes(HUGE_STACK_BYTES);
         assert!(pool.submit(|| ()).is_err());
         assert!(pool.keep_one_thread().unwrap_err().to_string().contains("thread limit"));
+    }
+
+    #[test]
+    fn light_load_leaves_the_other_threads_idle() {
+        let pool = ThreadPool::new("test", 4);
+        let run_one = || {
+            let is_idle = |state: &State| state.idle.len() == state.threads;
+            while !is_idle(&pool.shared.state.lock()) {
+                thread::yield_now();
+            }
+            let (sender, id) = sync_channel(0);
+            assert!(pool.submit(move || sender.send(thread::current().id()).unwrap()).is_ok());
+            id.recv().unwrap()
+        };
+        (0..4).for_each(|_| pool.keep_one_thread().unwrap());
+        assert_eq!(run_one(), run_one());
     }
 
     #[test]
