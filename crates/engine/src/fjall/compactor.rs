@@ -45,10 +45,9 @@ const MAX_SWEEP_CREDIT_US: u64 = 1_000_000;
 const TOP_TURN: u64 = 4;
 /// Sweeps add runs to level 0 up to this number, which leaves merges throttled.
 const MAX_OPTIONAL_RUNS: usize = 12;
-/// The limit for early flushes is higher, so that deletes reach the tables while merges are deferred.
-const MAX_FLUSHED_RUNS: usize = 19;
-/// The limit for sweeps of mostly dead tables while merges are deferred. The writer stalls at 24.
-const MAX_DEFERRED_RUNS: usize = 23;
+/// Early flushes and sweeps of mostly dead tables have a higher limit, so that deletes free space while merges are
+/// deferred. The node stops taking log entries at 20.
+const MAX_DEFERRED_RUNS: usize = 19;
 /// The limit for a sweep that expects to copy nothing, or that writes would starve. fjall blocks writers at 30.
 const MAX_RUNS: usize = 27;
 /// The runs of a deferred level 0 are merged with each other at this number.
@@ -277,7 +276,7 @@ impl Compactor {
     fn flush_hidden(&mut self, room: Room) -> ::fjall::Result<()> {
         let tree = &self.shared.keyspace.tree;
         if self.hidden.0 >= self.min_garbage_bytes()
-            && tree.l0_run_count() < MAX_FLUSHED_RUNS
+            && tree.l0_run_count() < MAX_DEFERRED_RUNS
             && room.fits(tree.active_memtable().size())
         {
             self.hidden = (0, None);

@@ -49,6 +49,11 @@ use crate::proposal::{Answer, Proposal, Proposed, refuse};
 use crate::replica::ReplicaState;
 use crate::weaken::{Weaken, Weakened};
 
+/// A queue takes large operations only while the disk's pace empties it in this time, which is within their deadlines.
+const MAX_PACED_WAIT_US: u64 = 500_000;
+/// Smaller operations are exempt, because they renew leases, end transactions and trim the history.
+const MIN_PACED_BYTES: usize = 512;
+
 /// Pauses new proposals until dropped.
 pub(crate) struct PauseGuard<'a>(&'a Batcher);
 
@@ -156,8 +161,12 @@ impl Batcher {
                 let deadline_us = now_us.saturating_add(limit_us);
                 let operation = Operation { shard, body };
                 let next = QueuedOperation { operation, queued_us: now_us, deadline_us, answer };
+                let (_, queued_bytes) = queue.size();
+                let is_backed_up = next.size() >= MIN_PACED_BYTES
+                    && self.replica.disk_limits.pace_us(queued_bytes) > MAX_PACED_WAIT_US;
                 // After one rejection the rest are rejected too, so that operations on a key stay in order.
-                if queue.closed || !refused.is_empty() || queue.is_full(next.size()) {
+                if queue.closed || !refused.is_empty() || is_backed_up || queue.is_full(next.size())
+                {
                     refused.push(next.answer);
                 } else {
                     queue.push(next);

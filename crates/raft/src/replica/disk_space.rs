@@ -44,7 +44,7 @@ pub(crate) struct ReplicaDiskLimits {
     /// No quorum of the group has enough disk space.
     pub(crate) is_group_short: AtomicBool,
     pub(crate) rejects_entries: AtomicBool,
-    /// The rate at which a leader may propose operations, or 0 if the disk is not measured.
+    /// The rate at which a leader may propose operations, or 0 before it is known.
     pub(crate) bytes_per_second: AtomicU64,
 }
 

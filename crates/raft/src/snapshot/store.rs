@@ -40,6 +40,8 @@ const MAX_CUTS: usize = 2;
 const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
 /// The space for a level 0 compaction and a concurrent deeper one. Compactions free their input only when they finish.
 pub const COMPACTION_BYTES: u64 = 768 << 20;
+/// fjall replaces its journal at about this size.
+pub(crate) const JOURNAL_BYTES: u64 = 64 << 20;
 /// Starts the name of a directory with the files of a backup.
 pub(super) const CUT_PREFIX: &str = "backup-";
 
@@ -49,7 +51,6 @@ pub(super) const CUT_PREFIX: &str = "backup-";
 /// journal, and some twice while it compacts. Rows in sled take up to four times their size.
 #[must_use]
 pub fn space_for_copies(snapshot_bytes: u64, is_crash_safe: bool) -> u64 {
-    const JOURNAL_BYTES: u64 = 64 << 20;
     if !is_crash_safe {
         return snapshot_bytes.saturating_mul(5);
     }
@@ -157,6 +158,10 @@ impl SnapshotStore {
     /// The free space that all incoming snapshots need, including what they have already written.
     pub(crate) fn space_for_incoming(&self) -> u64 {
         space_for_copies(self.incoming_bytes.load(Ordering::Relaxed), self.is_engine_crash_safe)
+    }
+
+    pub(crate) fn has_several_incoming(&self) -> bool {
+        MAX_RECEIVES - self.receptions.available_permits() > 1
     }
 
     /// Like [`Self::check_export_space`], but also leaves the reserve and the space of the incoming snapshots.

@@ -9,9 +9,9 @@
 //! - openraft gets a snapshot only after every file has been read back from disk and matches the manifest's length and
 //!   checksum.
 //! - A transfer buffers about 1 MiB in memory and writes no more than the announced size. Twice that size must be free,
-//!   because the rows are then copied into the engine.
-//! - With `keep_reserve`, the snapshot must fit above the disk reserve. It waits for the other incoming snapshot if only
-//!   one fits, and the space is measured again after every write.
+//!   and room for the journal, because the rows are then copied into the engine.
+//! - A snapshot waits for the other incoming one, unless both fit above the disk reserve.
+//! - With `keep_reserve`, it must fit there alone too, and the space is measured again after every write.
 //! - A snapshot is acknowledged only once its entries are durable here, even if it did not have to be installed (L9).
 //! - A probe goes through the same checks as a header and stores nothing.
 //!
@@ -38,7 +38,7 @@ use crate::group::Group;
 use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::{CHUNK_BYTES, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot};
-use crate::snapshot::store::{SnapshotDir, SnapshotStore, space_for_copies};
+use crate::snapshot::store::{JOURNAL_BYTES, SnapshotDir, SnapshotStore, space_for_copies};
 use crate::snapshot::throttle::ThrottlePeriod;
 use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::{Weaken, Weakened};
@@ -126,7 +126,7 @@ impl SnapshotReceiver {
             space_for_copies(manifest.bytes(), self.snapshots.is_engine_crash_safe)
                 .saturating_add(reserve)
         } else {
-            manifest.bytes().saturating_mul(2)
+            manifest.bytes().saturating_mul(2).saturating_add(manifest.bytes().min(JOURNAL_BYTES))
         };
         let free = check_free(&self.snapshots, needed).await?;
         if is_probe {
@@ -135,7 +135,8 @@ impl SnapshotReceiver {
         let Some(_permit) = self.snapshots.try_receive_permit(manifest.bytes()) else {
             return Err(ReceiveError::Busy);
         };
-        if keeps_reserve && free < reserve + self.snapshots.space_for_incoming() {
+        let may_wait = keeps_reserve || self.snapshots.has_several_incoming();
+        if may_wait && free < reserve + self.snapshots.space_for_incoming() {
             return Err(ReceiveError::Busy);
         }
         let min_free_bytes = keeps_reserve.then_some(needed);

@@ -138,7 +138,8 @@ fn mostly_dead_tables_are_swept_although_many_runs_wait_for_space() {
         let before = bytes(store);
         finish(&mut compactor, Room { free: 400_000, reserve: 1 << 20 });
         assert!(store.engine.stats().is_compaction_deferred);
-        assert!(bytes(store) < before - 600_000, "{} of {before}", bytes(store));
+        assert!(store.tree.l0_run_count() <= MAX_DEFERRED_RUNS);
+        assert!(bytes(store) < before - 400_000, "{} of {before}", bytes(store));
     });
 }
 

@@ -145,10 +145,16 @@ impl Proposer<'_> {
         let is_time_due = pause == Some(Duration::ZERO);
         let queue = self.batcher.queue.lock();
         if !queue.is_empty() {
-            let paced_us = self.paced_until_us.saturating_sub(DISK_BURST_US);
-            pause = Some(until(self.not_before.operations_us.max(paced_us)));
+            // Expiry frees space, so time entries do not wait for the disk's pace.
+            let paced = shorter(pause, Some(until(self.paced_us())));
+            pause = paced.max(Some(until(self.not_before.operations_us)));
         }
         (pause.map(|pause| pause.max(until(queue.held_until_us))), is_time_due)
+    }
+
+    /// When the disk's pace allows further operations.
+    fn paced_us(&self) -> u64 {
+        self.paced_until_us.saturating_sub(DISK_BURST_US)
     }
 
     /// Dequeues and proposes an entry unless the batcher is paused, and schedules its successor.
@@ -158,8 +164,8 @@ impl Proposer<'_> {
         // A pauser sets `pauses` and then reads `in_flight`. This task does the reverse, so at least one of them sees
         // the other's write.
         if !batcher.is_paused() {
-            let (taken, time_ms) = if is_time_due && is_overdue(batcher.replica.progress.applied())
-            {
+            let is_expiring = is_time_due && is_overdue(batcher.replica.progress.applied());
+            let (taken, time_ms) = if is_expiring || began_us < self.paced_us() {
                 (Vec::new(), batcher.group_time(vote))
             } else {
                 batcher.take_timed(vote)

@@ -59,7 +59,7 @@ async fn node_with_a_full_disk_rejects_log_entries_and_gives_up_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_paces_its_entries_by_its_free_space() {
+async fn leader_paces_its_entries_by_the_free_space_of_a_quorum() {
     let cluster = Box::pin(TestCluster::new(3, 97, Weakened::default())).await;
     let name = "x".repeat(10_000);
     // At the reserve, the pace is one of these writes in 100 ms.
@@ -70,8 +70,10 @@ async fn leader_paces_its_entries_by_its_free_space() {
         (0, DiskSpace::None, 9_000..11_000),
     ] {
         let measured = v1::NodeSpace { free_bytes, reserve_bytes: 1_800_000, is_full: false };
-        cluster.host(1).options().own.set_space(measured);
-        (1..=3).for_each(|node| cluster.host(node).set_disk_space(space));
+        for follower in [2, 3] {
+            cluster.host(follower).options().own.set_space(measured);
+            cluster.host(follower).set_disk_space(space);
+        }
         pass(ms(1_000)).await;
         let started = tokio::time::Instant::now();
         for value in 0..=10 {
@@ -80,4 +82,8 @@ async fn leader_paces_its_entries_by_its_free_space() {
         let virtual_ms = started.elapsed().as_millis();
         assert!(expected_ms.contains(&virtual_ms), "{virtual_ms} ms with {free_bytes} bytes free");
     }
+    let write = |name| cluster.propose(1, name, 0, TIMEOUT);
+    let (first, large, small) = tokio::join!(write(&name), write(&name), write("small"));
+    assert!(first.is_ok() && small.is_ok());
+    assert!(matches!(large.unwrap_err().kind, ErrorKind::Overloaded), "it would miss its deadline");
 }

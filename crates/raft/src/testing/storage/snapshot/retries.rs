@@ -51,6 +51,22 @@ async fn snapshot_with_an_underestimated_size_is_written_only_once_in_vain() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn member_waits_for_room_for_the_journal_and_for_another_snapshot() {
+    let (cluster, leader) = Box::pin(node_3_returns(129)).await;
+    inflate(&cluster, leader);
+    let store = &cluster.host(3).stores.snapshots;
+    cluster.disk(3).set_space(170_000, DISK_BYTES);
+    pass(ms(10_000)).await;
+    assert_eq!(store.started(), 0, "the snapshot fits only twice");
+    let other = store.try_receive_permit(400_000).unwrap();
+    cluster.disk(3).set_space(1_000_000, DISK_BYTES);
+    pass(ms(20_000)).await;
+    assert_eq!(store.started(), 0, "only one of the snapshots fits");
+    drop(other);
+    until_node_3_catches_up(&cluster, leader).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn sender_without_disk_space_streams_the_snapshot() {
     let (cluster, leader) = Box::pin(node_3_returns(122)).await;
     cluster.disk(leader).set_space(DISK_BYTES / 8 + 1, DISK_BYTES);
