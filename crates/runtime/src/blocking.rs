@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::io;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -14,7 +14,7 @@ const BURST_GAP: Duration = Duration::from_micros(200);
 /// A burst waits for its handover at this call, and again whenever its length has doubled.
 const BURST_CALLS: u64 = 8;
 /// Limits that wait, because the operating system may refuse the thread.
-const HANDOVER_TIMEOUT: Duration = Duration::from_millis(100);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
 thread_local! {
     /// The length of this thread's current burst, and when its last call ended.
@@ -27,7 +27,7 @@ thread_local! {
 pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) if !IS_IN_PLACE.get() => {
-            let call = BurstCall::begin();
+            let mut call = BurstCall::begin();
             block_in_place(|| {
                 call.wait_for_handover();
                 work()
@@ -49,24 +49,28 @@ struct BurstCall {
 impl BurstCall {
     fn begin() -> Self {
         let number = match BURST.get() {
-            Some((calls, ended)) if ended.elapsed() < BURST_GAP => calls + 1,
+            Some((calls, ended)) if ended.elapsed() < BURST_GAP => calls.saturating_add(1),
             _ => 1,
         };
         IS_IN_PLACE.set(true);
         Self { number }
     }
 
-    fn wait_for_handover(&self) {
+    fn wait_for_handover(&mut self) {
         if self.number >= BURST_CALLS && self.number.is_power_of_two() {
             // Blocking jobs start in order, so this one follows the handover.
             let (started, has_started) = sync_channel::<()>(0);
             drop(spawn_blocking(move || drop(started)));
-            let _ = has_started.recv_timeout(HANDOVER_TIMEOUT);
+            if has_started.recv_timeout(HANDOVER_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+                // The rest of the burst does not wait again.
+                self.number = u64::MAX;
+            }
         }
     }
 }
 
 impl Drop for BurstCall {
+    #[expect(clippy::disallowed_methods, reason = "simulations have no multi-threaded runtime")]
     fn drop(&mut self) {
         IS_IN_PLACE.set(false);
         BURST.set(Some((self.number, Instant::now())));
@@ -141,7 +145,7 @@ mod tests {
         // Threads start as slowly as on a busy machine.
         let start = move || {
             counter.fetch_add(1, Ordering::Relaxed);
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(20));
         };
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).on_thread_start(start).build().unwrap();

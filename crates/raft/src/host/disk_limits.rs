@@ -8,8 +8,8 @@
 //! 3. A replica whose own disk is almost full gives up leadership if it can, and rejects entries if the others form a
 //!    quorum without it. It keeps serving its current state and catches up when space is freed.
 //!
-//! These limits take up to a second to reach the leaders. Leaders therefore pace their entries by a quorum's free
-//! space, so that the writes of that second fit in the reserve. This slows only small or full disks.
+//! These limits take up to a second to reach the leaders. Leaders therefore pace their entries by their own and a
+//! quorum's free space, so that the writes of that second fit in the reserve. This slows only small or full disks.
 //!
 //! Callers of the group decide which operations add data.
 
@@ -121,19 +121,24 @@ impl DiskLimits {
             || (self.disk_space.is_at_most(DiskSpace::Little) && self.is_backlogged(group));
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
-        let pace_of = |voter| {
-            let space = members.get(&voter).and_then(|node| self.links.space(*node));
-            let measured = space.filter(|space| space.reserve_bytes > 0);
-            measured.map_or(u64::MAX, |space| node_pace(space, is_group_short))
-        };
+        let pace_of = |node: &NodeId| Some(node_pace(self.links.space(*node)?, is_group_short));
+        // An unreachable voter takes no entries, so it must not raise the pace.
+        let lowest = members.values().filter_map(pace_of).min().unwrap_or(u64::MAX);
+        let of_quorum =
+            replica.lease.quorum(|voter| members.get(&voter).and_then(pace_of).unwrap_or(lowest));
+        let pace = of_quorum.unwrap_or(lowest).min(pace_of(&own).unwrap_or(lowest));
         // This assumes one group per node, as small clusters have. A share for each of many would hold back a hot one.
-        let rate = replica.lease.quorum(pace_of).unwrap_or(u64::MAX) / members.len().max(1) as u64;
+        let rate = pace / members.len().max(1) as u64;
         replica.disk_limits.bytes_per_second.store(rate.max(1), Ordering::Relaxed);
     }
 }
 
 /// The bytes per second that a node's disk may receive.
 fn node_pace(space: v1::NodeSpace, is_group_short: bool) -> u64 {
+    if space.reserve_bytes == 0 {
+        // The disk is not measured.
+        return u64::MAX;
+    }
     let rate = space.free_bytes.max(space.reserve_bytes) / PACE_DIVISOR;
     if !is_group_short {
         return rate;

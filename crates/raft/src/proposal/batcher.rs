@@ -53,6 +53,8 @@ use crate::weaken::{Weaken, Weakened};
 const MAX_PACED_WAIT_US: u64 = 500_000;
 /// Smaller operations are exempt, because they renew leases, end transactions and trim the history.
 const MIN_PACED_BYTES: usize = 512;
+/// A shorter queue takes any operation, so that small ones cannot keep out a deletion.
+const MIN_BACKLOG_BYTES: usize = 64 << 10;
 
 /// Pauses new proposals until dropped.
 pub(crate) struct PauseGuard<'a>(&'a Batcher);
@@ -163,6 +165,7 @@ impl Batcher {
                 let next = QueuedOperation { operation, queued_us: now_us, deadline_us, answer };
                 let (_, queued_bytes) = queue.size();
                 let is_backed_up = next.size() >= MIN_PACED_BYTES
+                    && queued_bytes >= MIN_BACKLOG_BYTES
                     && self.replica.disk_limits.pace_us(queued_bytes) > MAX_PACED_WAIT_US;
                 // After one rejection the rest are rejected too, so that operations on a key stay in order.
                 if queue.closed || !refused.is_empty() || is_backed_up || queue.is_full(next.size())

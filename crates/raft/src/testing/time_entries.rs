@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use annulus_proto::v1;
 use annulus_types::NodeId;
 use tokio::time::Instant;
 
@@ -183,4 +184,17 @@ async fn ttl_keeps_running_through_a_leader_change() {
         until("the register has expired", || has_expired(&cluster, &[2, 3])).await;
         assert!(expected.contains(&started.elapsed()), "{:?}", started.elapsed());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_expires_while_a_write_waits_for_the_pace_of_a_small_disk() {
+    let cluster = Box::pin(TestCluster::new(3, 320, Weakened::default())).await;
+    let small = v1::NodeSpace { free_bytes: 100_000, reserve_bytes: 100_000, is_full: false };
+    cluster.host(1).options().own.set_space(small);
+    pass(ms(200)).await;
+    expire_after(&cluster, 400).await;
+    cluster.propose(1, &"x".repeat(10_000), 1, TIMEOUT).await.unwrap();
+    let waiting = tokio::time::timeout(ms(700), cluster.propose(1, "y", 1, TIMEOUT));
+    assert!(waiting.await.is_err());
+    assert!(has_expired(&cluster, &[1]));
 }

@@ -82,8 +82,23 @@ async fn leader_paces_its_entries_by_the_free_space_of_a_quorum() {
         let virtual_ms = started.elapsed().as_millis();
         assert!(expected_ms.contains(&virtual_ms), "{virtual_ms} ms with {free_bytes} bytes free");
     }
+    let long = "x".repeat(70_000);
     let write = |name| cluster.propose(1, name, 0, TIMEOUT);
-    let (first, large, small) = tokio::join!(write(&name), write(&name), write("small"));
-    assert!(first.is_ok() && small.is_ok());
-    assert!(matches!(large.unwrap_err().kind, ErrorKind::Overloaded), "it would miss its deadline");
+    let (first, second, large, small) =
+        tokio::join!(biased; write(&name), write(&long), write(&name), write("small"));
+    assert!(first.is_ok() && second.is_ok() && small.is_ok());
+    assert_eq!(large.unwrap_err().kind, ErrorKind::Overloaded, "the queue is backed up");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_small_disk_sets_the_pace_only_where_commits_need_it() {
+    let mut cluster = Box::pin(TestCluster::new(3, 98, Weakened::default())).await;
+    let is_paced =
+        |cluster: &TestCluster, node| cluster.group(node).replica.disk_limits.pace_us(1_000) > 0;
+    let small = v1::NodeSpace { free_bytes: 1 << 20, reserve_bytes: 1 << 20, is_full: false };
+    cluster.host(2).options().own.set_space(small);
+    pass(ms(1_000)).await;
+    assert!(is_paced(&cluster, 2) && !is_paced(&cluster, 1));
+    cluster.stop(3, Crash::Kill).await;
+    until("the leader follows the small disk", || is_paced(&cluster, 1)).await;
 }
