@@ -159,7 +159,7 @@ const TABLE: &[Check<&str>] = &[
     check("sim-merges", "BUILT/release/annulus-sim --merge-cases all").after(SIM),
     check("sim-voters", "BUILT/release/annulus-sim --voters 5 --seeds 100..105").after(SIM),
     check("stuck", "HARNESS stuck --times 1 --program DYNAMIC").with("cc"),
-    check("sweeps", "env ANNULUS_SWEEP_SEEDS=20 cargo test --locked -p annulus-engine --lib -- --include-ignored")
+    check("sweeps", "env ANNULUS_SWEEP_SEEDS=20 ANNULUS_TABLES=2000 cargo test --locked -p annulus-engine --lib")
         .after(Build::Cargo("test --locked -p annulus-engine --lib --no-run")),
     check("upgrade", "HARNESS upgrade --from OLD"),
 ];

@@ -152,7 +152,7 @@ fn merge_into_the_last_level_needs_no_space_for_its_tombstones() {
             store.delete((run..20_000).step_by(4));
             store.flush();
         }
-        finish(&mut Compactor::new(store.shared), Room { free: 30_000, reserve: 1 << 20 });
+        finish(&mut Compactor::new(store.shared), Room { free: bytes(store), reserve: 1 << 20 });
         assert_eq!(store.tree.l0_run_count(), 0);
     });
 }
@@ -248,19 +248,20 @@ fn idle_engine_frees_deleted_rows_by_itself() {
     assert_eq!(engine.rows(all_keys(), usize::MAX).unwrap().len(), 10);
 }
 
-/// The tree has as many tables as the largest that the policy builds, and is overwritten at random.
+/// `ANNULUS_TABLES=2000` measures a tree with as many tables as the largest that the policy builds.
 #[test]
-#[ignore = "a measurement that takes minutes"]
-fn upper_levels_stay_small_above_thousands_of_tables() {
+fn upper_levels_stay_small_under_random_overwrites() {
+    let tables: u32 = std::env::var("ANNULUS_TABLES").map_or(100, |text| text.parse().unwrap());
+    let rows = 32 * tables;
     with_store(16 << 10, |store| {
-        store.put(0..64_000, 1_000);
+        store.put(0..rows, 1_000);
         store.settle(32 << 10);
         let mut compactor = Compactor::new(store.shared);
         compactor.next_quiet_us = u64::MAX;
         let clock = Clock::real();
         let mut slowest_us = 0;
-        for _ in 0..800 {
-            let numbers = Vec::from_iter((0..16).map(|_| store.random.below(64_000) as u32));
+        for _ in 0..tables / 2 {
+            let numbers = Vec::from_iter((0..16).map(|_| store.random.below(rows.into()) as u32));
             store.put(numbers, 1_000);
             let mut has_worked = true;
             while has_worked {
@@ -272,6 +273,6 @@ fn upper_levels_stay_small_above_thousands_of_tables() {
         let counts =
             Vec::from_iter((0..=LAST_LEVEL).map(|level| store.tables().level(level).count()));
         println!("tables by level: {counts:?}; the slowest step took {} ms", slowest_us / 1_000);
-        assert!(counts[..LAST_LEVEL].iter().all(|count| *count < 500));
+        assert!(counts[..LAST_LEVEL].iter().all(|count| *count < tables as usize / 4));
     });
 }

@@ -82,7 +82,7 @@ async fn leader_paces_its_entries_by_the_free_space_of_a_quorum() {
         let virtual_ms = started.elapsed().as_millis();
         assert!(expected_ms.contains(&virtual_ms), "{virtual_ms} ms with {free_bytes} bytes free");
     }
-    let long = "x".repeat(70_000);
+    let long = "x".repeat(60_000);
     let write = |name| cluster.propose(1, name, 0, TIMEOUT);
     let (first, second, large, small) =
         tokio::join!(biased; write(&name), write(&long), write(&name), write("small"));
