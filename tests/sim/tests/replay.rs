@@ -99,9 +99,10 @@ fn scan_checker_detects_an_engine_that_skips_the_first_key_of_a_range() {
 /// Asserts that one of the first seeds reports the bug, with `text` in a violation of the workload's rule.
 #[track_caller]
 fn assert_detected(bug: Bug, workload: &str, text: &str) {
+    // Watchers read stored history only if they lag at a leader change, which is rare in the shortest runs.
+    let active = Duration::from_secs(if bug == Bug::HistoryIsLost { 8 } else { 3 });
     let is_detected = |seed| {
-        let options =
-            Options { active: Duration::from_secs(3), bug: Some(bug), ..Options::new(seed) };
+        let options = Options { active, bug: Some(bug), ..Options::new(seed) };
         let violations = run(&options).expect("the simulation runs").violations;
         violations.iter().any(|it| it.rule == workload && it.detail.contains(text))
     };
