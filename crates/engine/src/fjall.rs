@@ -37,6 +37,7 @@ mod flush;
 mod gaps;
 mod garbage;
 mod hung_reads;
+mod interrupt;
 mod journal;
 mod layout;
 mod levels;
@@ -74,7 +75,7 @@ use parking_lot::{Mutex, RwLock};
 
 use self::buffer::{Buffer, Overlay, merged};
 pub use self::check::mark_suspect;
-use self::compactor::{Compactor, Status};
+use self::compactor::Compactor;
 use self::control::WriterControl;
 use self::damage::Findings;
 use self::hung_reads::HungReads;
@@ -85,7 +86,7 @@ use self::reader::FjallReader;
 use self::shrink::Shrinker;
 use self::throttle::Throttle;
 use self::view::FjallView;
-use self::writer::{Latest, Shared};
+use self::writer::{Latest, Shared, Status};
 use crate::common::{
     LastChanges, OPEN, READ, catch_open_panic, is_environment_error, ordered, read_within,
     validated,

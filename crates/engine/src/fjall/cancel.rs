@@ -1,25 +1,17 @@
 //! Abandons a merge or a sweep, and removes its output.
 //!
-//! lsm-tree gives up a merge whose filter returns an error, but leaves its output on disk until the next start. It
-//! creates the filter (`throttle`) on the merging thread, so the condition reaches it through a thread-local variable.
+//! lsm-tree gives up a merge whose filter returns an error, but leaves its output on disk until the next start.
 //!
 //! Invariant: only the output is removed, and only if no manifest can list it. No other compaction runs meanwhile, so
 //! a table created since the start is either output or the result of a flush, and a completed flush is part of the
 //! current version.
 
-use std::cell::RefCell;
-use std::io::{self, ErrorKind};
-
 use annulus_runtime::{Disk as _, RealDisk};
 use lsm_tree::{AbstractTree as _, TableId};
 
+use super::interrupt::CONDITION;
 use super::layout;
 use super::writer::Shared;
-
-thread_local! {
-    /// Set until the running compaction starts to commit.
-    static CONDITION: RefCell<Option<Box<dyn Fn() -> bool>>> = const { RefCell::new(None) };
-}
 
 #[derive(Debug)]
 pub(super) enum Outcome {
@@ -49,25 +41,6 @@ pub(super) fn unless(
         }
         Err(error) => Err(error.into()),
     }
-}
-
-/// Fails if this thread's compaction should be abandoned.
-pub(super) fn check() -> io::Result<()> {
-    if CONDITION.with_borrow(|condition| condition.as_ref().is_some_and(|is_met| is_met())) {
-        return Err(interrupted(
-            "the compaction was cancelled and will be retried; no action is needed",
-        ));
-    }
-    Ok(())
-}
-
-/// Announces that a manifest may list the output from now on.
-pub(super) fn commit() {
-    CONDITION.set(None);
-}
-
-pub(super) fn interrupted(reason: &str) -> io::Error {
-    io::Error::new(ErrorKind::Interrupted, reason)
 }
 
 fn remove_output(shared: &Shared, first_output: TableId) -> ::fjall::Result<()> {

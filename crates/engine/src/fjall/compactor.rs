@@ -11,13 +11,12 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_runtime::Clock;
 use lsm_tree::compaction::PullDown;
 use lsm_tree::{AbstractTree as _, TableId};
-use parking_lot::Mutex;
 
 use super::cancel::{self, Outcome};
 use super::flush::flush_in_steps;
@@ -60,16 +59,6 @@ const MAX_BACKOFF: u64 = 64;
 /// A rewrite for the sake of scans removes at least this many tombstones, and one per this many bytes.
 const MIN_TOMBSTONES: u64 = 10_000;
 const MAX_BYTES_PER_TOMBSTONE: u64 = 8_192;
-
-/// The figures that this thread shares with others.
-#[derive(Default)]
-pub(super) struct Status {
-    /// The bytes written since the last check for quiet.
-    pub(super) written_bytes: AtomicU64,
-    pub(super) dead_bytes: Mutex<Option<u64>>,
-    pub(super) sweeps: AtomicU64,
-    pub(super) is_deferred: AtomicBool,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {

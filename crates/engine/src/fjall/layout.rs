@@ -25,8 +25,10 @@ use annulus_runtime::{Disk as _, RealDisk};
 use lsm_tree::compaction::CompactionStrategy as _;
 use lsm_tree::{AbstractTree as _, Config, Guard as _, SeqNo, SequenceNumberCounter};
 
-use super::{FjallOptions, damage, levels};
+use super::{FjallOptions, damage};
 
+/// Level 0 is merged once it has this many tables, and the next level holds as many.
+pub(super) const THRESHOLD: u8 = 8;
 /// Only level 0 is uncompressed, so that no merge writes more than it reads.
 const COMPRESSION: [CompressionType; 2] = [CompressionType::None, CompressionType::Lz4];
 /// Whether each level is partitioned or pinned. The last entry also applies to all deeper levels.
@@ -80,7 +82,7 @@ pub(super) fn park_stored(dir: &Path, options: FjallOptions) -> lsm_tree::Result
 /// Stores the strategy of earlier releases. An open database neither reads nor writes its options again.
 pub(super) fn restore_stored(dir: &Path, options: FjallOptions) -> lsm_tree::Result<()> {
     let strategy = Leveled::default()
-        .with_l0_threshold(levels::THRESHOLD)
+        .with_l0_threshold(THRESHOLD)
         .with_table_target_size(options.table_bytes());
     update_stored(dir, options.memtable_bytes, &strategy)
 }

@@ -11,11 +11,10 @@ use lsm_tree::compaction::{Choice, CompactionStrategy as _, Leveled};
 use lsm_tree::{AbstractTree as _, AnyTree, Table};
 
 use super::garbage::Survey;
+use super::layout::THRESHOLD;
 use super::room::Room;
 use super::tables::{LAST_LEVEL, Tables};
 
-/// Level 0 is merged once it has this many tables, and the next level holds as many.
-pub(super) const THRESHOLD: u8 = 8;
 const SHORT_THRESHOLD: u8 = 3;
 /// A level is added beyond this ratio between two levels.
 const MAX_RATIO: f32 = 16.0;

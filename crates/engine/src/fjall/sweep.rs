@@ -28,7 +28,7 @@ use lsm_tree::{
 
 use super::tables::{Tables, keys, newest};
 use super::writer::Shared;
-use super::{cancel, layout};
+use super::{interrupt, layout};
 
 /// The id of its table follows, so each fence is above the earlier ones. No value may be stored there (`numbers`).
 const FENCE_PREFIX: [u8; 9] = [u8::MAX; 9];
@@ -47,7 +47,7 @@ pub(super) fn is_fence(key: &[u8]) -> bool {
     key.starts_with(&FENCE_PREFIX)
 }
 
-/// Sweeps the tables within `range`. The caller holds `shared.compacting`, and runs this in [`cancel::unless`].
+/// Sweeps the tables within `range`. The caller holds `shared.compacting`, and runs this in `cancel::unless`.
 pub(super) fn sweep(
     shared: &Shared,
     range: &KeyRange,
@@ -97,7 +97,7 @@ pub(super) fn sweep(
     require(shared.findings.all().is_empty(), "a table is damaged")?;
     on_step(Step::Checked);
 
-    cancel::commit();
+    interrupt::commit();
     if let Some(copy) = copy {
         tree.register_tables(&[copy], None, None, &[], 0)?;
     }
@@ -110,7 +110,7 @@ pub(super) fn sweep(
 }
 
 fn require(holds: bool, otherwise: &str) -> Result<()> {
-    if holds { Ok(()) } else { Err(cancel::interrupted(otherwise).into()) }
+    if holds { Ok(()) } else { Err(interrupt::interrupted(otherwise).into()) }
 }
 
 fn ids<'a>(tables: impl Iterator<Item = &'a Table>) -> BTreeSet<TableId> {

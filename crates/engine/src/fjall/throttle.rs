@@ -23,7 +23,7 @@ use ::fjall::{AbstractTree as _, Keyspace};
 use annulus_runtime::{Disk as _, Open, RealDisk};
 use annulus_types::limits::VALUE_BYTES;
 
-use super::cancel;
+use super::interrupt;
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
@@ -179,7 +179,7 @@ impl Pace {
         self.bytes += bytes;
         if self.bytes >= CHUNK_BYTES {
             self.bytes = 0;
-            cancel::check()?;
+            interrupt::check()?;
             if self.throttle.should_throttle() {
                 // Ignore errors: the table may have been deleted, and fjall's own sync reports real disk errors.
                 let _ = self.throttle.sync_grown(&mut self.synced);
@@ -198,7 +198,7 @@ impl CompactionFilter for Pace {
     }
 
     fn finish(self: Box<Self>) {
-        cancel::commit();
+        interrupt::commit();
     }
 }
 

@@ -10,7 +10,7 @@
 //! compactions does not count while they are keeping rows, may still be dropping deleted ones, or wait for space.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -22,7 +22,6 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::buffer::{Buffer, Generation};
-use super::compactor::Status;
 use super::control::WriterControl;
 use super::damage::Findings;
 use super::export::ExportTables;
@@ -85,6 +84,16 @@ pub(super) struct Shared {
     pub(super) findings: Arc<Findings>,
     pub(super) keyspace: Keyspace,
     pub(super) database: Database,
+}
+
+/// The figures that the compaction thread shares with others.
+#[derive(Default)]
+pub(super) struct Status {
+    /// The bytes written since the last check for quiet.
+    pub(super) written_bytes: AtomicU64,
+    pub(super) dead_bytes: Mutex<Option<u64>>,
+    pub(super) sweeps: AtomicU64,
+    pub(super) is_deferred: AtomicBool,
 }
 
 impl Shared {

@@ -6,7 +6,7 @@ use lsm_tree::compaction::PullDown;
 
 use super::*;
 use crate::Engine as _;
-use crate::fjall::cancel::Outcome;
+use crate::fjall::cancel::{self, Outcome};
 use crate::fjall::shrink::replaced_files;
 use crate::fjall::tables::{LAST_LEVEL, bytes_of};
 use crate::fjall::testing::{Store, all_keys, key, with_store};
