@@ -122,10 +122,12 @@ impl DiskLimits {
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
         let pace_of = |node: &NodeId| Some(node_pace(self.links.space(*node)?, is_group_short));
-        // An unreachable voter takes no entries, so it must not raise the pace.
+        // A voter that is unreachable or full may take no entries, so it must not raise the pace.
         let lowest = members.values().filter_map(pace_of).min().unwrap_or(u64::MAX);
-        let of_quorum =
-            replica.lease.quorum(|voter| members.get(&voter).and_then(pace_of).unwrap_or(lowest));
+        let counts = |node: &&NodeId| is_group_short || !is_short(**node);
+        let of_quorum = replica
+            .lease
+            .quorum(|voter| members.get(&voter).filter(counts).and_then(pace_of).unwrap_or(lowest));
         let pace = of_quorum.unwrap_or(lowest).min(pace_of(&own).unwrap_or(lowest));
         // This assumes one group per node, as small clusters have. A share for each of many would hold back a hot one.
         let rate = pace / members.len().max(1) as u64;

@@ -99,6 +99,10 @@ async fn one_small_disk_sets_the_pace_only_where_commits_need_it() {
     cluster.host(2).options().own.set_space(small);
     pass(ms(1_000)).await;
     assert!(is_paced(&cluster, 2) && !is_paced(&cluster, 1));
+    cluster.host(3).set_disk_space(DiskSpace::None);
+    until("a full voter does not count", || is_paced(&cluster, 1)).await;
+    cluster.host(3).set_disk_space(DiskSpace::Ample);
+    until("it counts again", || !is_paced(&cluster, 1)).await;
     cluster.stop(3, Crash::Kill).await;
     until("the leader follows the small disk", || is_paced(&cluster, 1)).await;
 }
