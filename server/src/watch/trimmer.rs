@@ -3,10 +3,10 @@
 //! Replicas must hold the same rows, so the leader decides from the free space that its voters report, and proposes
 //! `TrimHistory`. Writes stop below one reserve of free space. Before that, the history shrinks in two stages:
 //!
-//! 1. Below two reserves, a shard drops the rows that its readers have passed. One that records all keys waits
-//!    until one and a half, because a backup logger that restarts needs rows that it has already read.
-//! 2. If the space stays below one and a half, it drops the others too. A reader that needed them fails with
-//!    `Compacted`.
+//! 1. A shard drops the rows that its readers have passed once less than two reserves are free. If it records all keys,
+//!    the threshold is 1.5 reserves, because a backup logger that restarts needs rows that it has already read.
+//! 2. The shard drops the other rows too if the free space stays below 1.5 reserves. A reader that needed them fails
+//!    with `Compacted`.
 //!
 //! # Invariants
 //!
