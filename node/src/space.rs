@@ -107,13 +107,18 @@ fn ballast_room(free: u64, reserve: u64) -> u64 {
     free.saturating_sub(kept)
 }
 
+/// The size of the flush that a start may need, which the ballast must cover.
+fn flush_bytes(engine_bytes: u64, memtable_bytes: u64, disk_bytes: u64) -> u64 {
+    engine_bytes.min(2 * memtable_bytes).min(disk_bytes / FLUSH_DISK_DIVISOR)
+}
+
 async fn grow_ballast(local: &Local, space: Space, engine_bytes: u64) {
     let options = &local.options;
     if options.engine == EngineKind::Memory {
         return;
     }
     let memtable_bytes = FjallOptions::within(options.memory.engine).memtable_bytes;
-    let flush_bytes = engine_bytes.min(2 * memtable_bytes).min(space.total / FLUSH_DISK_DIVISOR);
+    let flush_bytes = flush_bytes(engine_bytes, memtable_bytes, space.total);
     let room_bytes = ballast_room(space.free, reserve(options, space.total));
     let env = local.env.clone();
     let dir = options.data_dir.clone();
@@ -245,6 +250,13 @@ mod tests {
         assert_eq!(classified(true, 10), DiskSpace::Reserve);
         assert_eq!(classified(true, 19), DiskSpace::Reserve);
         assert_eq!(classified(true, 20), DiskSpace::None);
+    }
+
+    #[test]
+    fn ballast_covers_two_memtables_or_a_sixteenth_of_a_small_disk() {
+        assert_eq!(flush_bytes(900, 64, 100_000), 128);
+        assert_eq!(flush_bytes(900, 64, 512), 32);
+        assert_eq!(flush_bytes(3, 64, 512), 3, "a flush is no larger than the engine");
     }
 
     #[test]

@@ -56,6 +56,18 @@ fn copy_is_durable_before_the_drop() {
 }
 
 #[test]
+fn outdated_estimate_of_dead_bytes_does_not_exceed_the_size() {
+    with_store(MEMTABLE_BYTES, |store| {
+        half_dead(store);
+        for estimate in [7, u64::MAX] {
+            *store.shared.status.dead_bytes.lock() = Some(estimate);
+            let stats = store.engine.stats();
+            assert_eq!(stats.dead_bytes, Some(if estimate == 7 { 7 } else { stats.bytes }));
+        }
+    });
+}
+
+#[test]
 fn tombstone_is_copied_only_if_it_hides_a_surviving_row() {
     with_store(MEMTABLE_BYTES, |store| {
         store.put(0..10, 8);
@@ -115,8 +127,10 @@ fn flush_waits_for_the_end_of_a_sweep() {
             if step == Step::Checked {
                 store.delete([3]);
                 store.shared.keyspace.rotate_memtable().unwrap();
+            } else if step == Step::Dropped {
                 // The flush must not happen, so there is nothing to await.
                 std::thread::sleep(std::time::Duration::from_millis(300));
+                assert_eq!(store.shared.keyspace.sealed_memtable_count(), 1);
             }
         });
         store.shared.wait_for_flush().unwrap();
