@@ -4,7 +4,7 @@
 //! otherwise cycles through the nodes with the manager role ([`LeaderSearch`]). Attempts have a short timeout and are
 //! retried forever, so a lost reply only causes a delay.
 //!
-//! Heartbeats also carry the latency of the disk, and whether it is too slow for the node to lead (`slow_disk`).
+//! Heartbeats also carry the latency of the disk, and whether the node is too slow to lead (`slowness`).
 //! Leaders add the usage of quotas, and replies have the cluster's totals.
 //!
 //! # Joining
@@ -21,13 +21,13 @@
 //! existing replicas keep serving, since the data path never needs the manager. If the manager declares its incarnation
 //! dead, the node marks its data directory and stops.
 
-mod slow_disk;
+mod slowness;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_health::{weight_differs, zone_differs};
-use annulus_peers::ManagerEpoch;
+use annulus_peers::{ManagerEpoch, Speeds};
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
@@ -35,7 +35,7 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId};
 use tonic::transport::Channel;
 
-use self::slow_disk::SlowDisk;
+use self::slowness::{SlowDisk, SlowNode};
 use crate::bootstrap::discovery;
 use crate::control::policy::PolicyUpdater;
 use crate::control::replicas::Replicas;
@@ -132,6 +132,7 @@ pub(crate) struct HeartbeatSender {
     /// The number of consecutive rounds in which no node in the join list responded.
     join_failures: u32,
     disk: SlowDisk,
+    speed: SlowNode,
     /// The warnings about the node's zone and weight that are logged and still apply.
     flag_warnings: Vec<String>,
 }
@@ -160,6 +161,7 @@ impl HeartbeatSender {
             logged_reason: None,
             join_failures: 0,
             disk: SlowDisk::default(),
+            speed: SlowNode::default(),
             flag_warnings: Vec::new(),
         }
     }
@@ -204,9 +206,15 @@ impl HeartbeatSender {
     async fn round(&mut self) -> Duration {
         let request = match self.view.host() {
             Some(host) => {
-                let request = self.reporter.heartbeat(&host);
-                let sync_us = slow_disk::sync_us(&host.sync_latency());
-                v1::HeartbeatRequest { sync_us, has_slow_disk: self.disk.is_slow(), ..request }
+                self.compare_speeds(&host.speeds());
+                // The manager always honours slow syncs, which it recognises by the lack of another cause.
+                let slowness = self.speed.slowness().filter(|_| !self.disk.is_slow());
+                v1::HeartbeatRequest {
+                    sync_us: slowness::sync_us(&host.sync_latency()),
+                    has_slow_disk: self.disk.is_slow() || slowness.is_some(),
+                    slow_cause: slowness.unwrap_or_default().cause,
+                    ..self.reporter.heartbeat(&host)
+                }
             }
             None => match self.find_cluster_to_join().await {
                 Some(cluster) => self.reporter.empty_heartbeat(cluster),
@@ -263,16 +271,38 @@ impl HeartbeatSender {
         serving.quotas.on_heartbeat(sent, &reply.quota_totals)
     }
 
-    /// Updates whether the node asks not to lead.
+    /// Updates whether the node asks not to lead because of its replies or lookups.
+    fn compare_speeds(&mut self, speeds: &Speeds) {
+        let has_changed = self.speed.record(speeds, self.local.env.clock.monotonic_us() / 1_000);
+        self.diagnostics.set_slowness(self.speed.slowness());
+        if !has_changed {
+            return;
+        }
+        match self.speed.slowness() {
+            Some(slowness) => tracing::warn!(
+                cause = ?slowness.cause(),
+                own_us = slowness.own_us,
+                peer_us = slowness.peer_us,
+                "this node is slow, and asks not to lead"
+            ),
+            None => tracing::info!("this node's replies and reads are no longer slow"),
+        }
+    }
+
+    /// Updates whether the node asks not to lead because of its syncs.
     fn compare_disks(&mut self, sync_us: Option<u64>, peer_sync_us: Option<u64>) {
         if !self.disk.record(sync_us, peer_sync_us, self.local.env.clock.monotonic_us() / 1_000) {
             return;
         }
         self.diagnostics.set_slow_disk(self.disk.is_slow());
         if self.disk.is_slow() {
-            tracing::warn!(sync_us, peer_sync_us, "the disk is slow; handing over leaderships");
+            tracing::warn!(
+                sync_us,
+                peer_sync_us,
+                "the disk is slow, so this node asks not to lead"
+            );
         } else {
-            tracing::info!(sync_us, "the disk is no longer slow; accepting leaderships again");
+            tracing::info!(sync_us, "the disk is no longer slow");
         }
     }
 

@@ -31,6 +31,7 @@ pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub mod schedule;
 mod shares;
+pub(crate) mod slow_marks;
 pub(crate) mod space;
 pub(crate) mod usage;
 pub mod voters;

@@ -36,7 +36,6 @@ mod export;
 mod flush;
 mod gaps;
 mod garbage;
-mod hung_reads;
 mod interrupt;
 mod journal;
 mod layout;
@@ -78,7 +77,6 @@ pub use self::check::mark_suspect;
 use self::compactor::Compactor;
 use self::control::WriterControl;
 use self::damage::Findings;
-use self::hung_reads::HungReads;
 use self::numbers::BatchNumbers;
 use self::overlap::Overlap;
 use self::partitions::Partitions;
@@ -91,6 +89,7 @@ use crate::common::{
     LastChanges, OPEN, READ, catch_open_panic, is_environment_error, ordered, read_within,
     validated,
 };
+use crate::lookup_meter::{LookupMeter, LookupTimes};
 use crate::row_cache::RowCache;
 use crate::{
     Batch, DEFAULT_MEMORY_BYTES, Damage, Engine, EngineError, EngineStats, OnFailure, Reader, Row,
@@ -261,7 +260,7 @@ impl FjallEngine {
                 lookups: Overlap::new(options.max_helpers()),
                 write_lookups: Overlap::new(options.max_helpers()),
                 seeks: Overlap::new(options.max_helpers()),
-                hung_reads: HungReads::default(),
+                lookup_meter: LookupMeter::new(),
                 control: Arc::new(WriterControl::default()),
                 status: Status::default(),
                 compacting: Mutex::default(),
@@ -519,6 +518,10 @@ impl Engine for FjallEngine {
         Some(table.id() + 1)
     }
 
+    fn sample_lookups(&self) -> LookupTimes {
+        self.shared.lookup_meter.sample()
+    }
+
     fn stats(&self) -> EngineStats {
         let bytes = self.shared.disk_bytes.load(Ordering::Relaxed);
         EngineStats {
@@ -543,7 +546,7 @@ fn read_failed(shared: &Shared, bounds: Bounds<'_>, error: ::fjall::Error) -> En
 }
 
 fn value_of(shared: &Shared, tree: &Snapshot, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-    let _running = shared.hung_reads.begin();
+    let _running = shared.lookup_meter.begin();
     let value = tree.get(&shared.keyspace, key);
     let value =
         value.map_err(|error| read_failed(shared, (Included(key), Included(key)), error))?;

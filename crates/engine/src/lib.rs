@@ -12,6 +12,7 @@
 pub mod key;
 
 mod common;
+mod lookup_meter;
 mod row_cache;
 
 pub mod fjall;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 
 pub use self::fjall::{FjallEngine, FjallOptions};
 pub use self::kind::{DEFAULT_MEMORY_BYTES, EngineKind, UnknownEngine, open};
+pub use self::lookup_meter::LookupTimes;
 pub use self::memory::MemoryEngine;
 pub use self::quarantine::{Opened, open_or_quarantine};
 pub use self::sled::{SledEngine, SledOptions};
@@ -249,6 +251,11 @@ pub trait Engine: Send + Sync + Debug {
     /// Verifies one file. Start a pass with 0 and continue with the result, which is `None` at the end.
     fn scrub(&self, _position: u64) -> Option<u64> {
         None
+    }
+
+    /// Samples the speed of lookups without blocking. Call it once a second, from one place.
+    fn sample_lookups(&self) -> LookupTimes {
+        LookupTimes::default()
     }
 
     /// Returns statistics for the whole engine without blocking.

@@ -51,6 +51,7 @@ use crate::common::{
     APPLY, LastChanges, OPEN, READ, catch_open_panic, directed, intersect, is_environment_error,
     last_changes, read_within,
 };
+use crate::lookup_meter::{LookupMeter, LookupTimes};
 use crate::{Batch, Engine, EngineError, EngineStats, Reader, Row, Rows, View};
 
 /// sled starts a flush thread and seven I/O threads. It would hang if the latter were refused.
@@ -90,6 +91,7 @@ struct Shared {
     /// The undo logs of views that may still be open.
     views: Mutex<Vec<Weak<UndoLog>>>,
     next_view: AtomicU64,
+    lookup_meter: LookupMeter,
     view_memory: Arc<ViewMemory>,
     dir: PathBuf,
     overflow: Tree,
@@ -119,6 +121,7 @@ impl SledEngine {
             lock: RwLock::new(checksum),
             views: Mutex::new(Vec::new()),
             next_view: AtomicU64::new(0),
+            lookup_meter: LookupMeter::new(),
             view_memory: Arc::new(ViewMemory::new(options.max_view_bytes)),
             dir: dir.to_owned(),
             overflow,
@@ -176,6 +179,7 @@ impl Shared {
     }
 
     fn value_of(&self, key: &[u8]) -> ::sled::Result<Option<Bytes>> {
+        let _running = self.lookup_meter.begin();
         Ok(self.tree.get(key)?.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -290,6 +294,11 @@ impl Engine for SledEngine {
             .and_then(|file| file.sync_data())
             .and_then(|()| RealDisk.sync_dir(&shared.dir))
             .map_err(|error| EngineError::failed(ACTION, error))
+    }
+
+    fn sample_lookups(&self) -> LookupTimes {
+        self.shared.lookup_meter.tick();
+        self.shared.lookup_meter.sample()
     }
 
     fn stats(&self) -> EngineStats {

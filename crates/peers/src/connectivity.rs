@@ -17,6 +17,7 @@ use annulus_runtime::BootTime;
 use annulus_types::NodeId;
 
 use crate::options::Timing;
+use crate::speeds::Speeds;
 
 // These periods are in units of one second at the default timing.
 /// How long a ping, a pong and their report remain valid.
@@ -51,13 +52,22 @@ pub struct Connectivity {
     running_since: Option<BootTime>,
     /// `None` until the node has run for long enough to have heard every peer. It would look too well connected before.
     report: Option<v1::LinkReport>,
+    pub speeds: Speeds,
 }
 
 impl Connectivity {
     pub(crate) fn new(own: NodeId, timing: Timing) -> Self {
         let unit = Duration::from_secs(1).max(timing.idle_ping()).max(timing.lease);
         let peers = BTreeMap::new();
-        Self { own, unit, peers, updated_at: BootTime(0), running_since: None, report: None }
+        Self {
+            own,
+            unit,
+            peers,
+            updated_at: BootTime(0),
+            running_since: None,
+            report: None,
+            speeds: Speeds::default(),
+        }
     }
 
     /// Returns the peers, in order.

@@ -5,8 +5,8 @@
 //!
 //! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (the wire framing), `plain` and
 //! `connection` (the transports), [`Link`] and [`Links`], [`BootHistory`] (rejects rolled-back peers),
-//! [`Connectivity`] (detects broken links), [`ManagerEpoch`] (identifies the current manager), `versions` (the
-//! capabilities of each node).
+//! [`Connectivity`] (detects broken links), `pings` and [`Speeds`] (measure slow nodes), [`ManagerEpoch`] (identifies
+//! the current manager), `versions` (the capabilities of each node).
 
 mod address_book;
 mod boot_history;
@@ -18,7 +18,9 @@ mod link;
 mod links;
 mod manager_epoch;
 mod options;
+mod pings;
 pub mod plain;
+mod speeds;
 mod versions;
 
 pub use address_book::AddressBook;
@@ -29,6 +31,7 @@ pub use link::{Link, LinkError, OnPromise, OnReply, Route};
 pub use links::Links;
 pub use manager_epoch::{ManagerEpoch, UNKNOWN_INCARNATION};
 pub use options::{BadTiming, OnDead, Options, Timing};
+pub use speeds::{Compared, MIN_SLOW_US, Speed, Speeds};
 pub use versions::{
     Capabilities, DEFAULT_MACHINE_VERSION, MAX_MACHINE_VERSION, MIN_MACHINE_VERSION,
     PEER_FORWARDING, lease_ms,

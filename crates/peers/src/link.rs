@@ -36,19 +36,18 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::address_book::AddressBook;
-use crate::boot_history::{BootCheckError, BootHistory, BootReport, KnownBoot};
+use crate::boot_history::{BootCheckError, BootHistory, BootReport};
 use crate::connection::{Dial, DialError, Incoming, Outgoing, Transport};
 use crate::connectivity::Connectivity;
 use crate::frames::{self, Assembler, FrameEncoder, Lane};
 use crate::manager_epoch::ManagerEpoch;
 use crate::options::Options;
+use crate::pings::{self, Pings};
 use crate::versions::Capabilities;
 
 /// The maximum number of requests in each of the two send queues (control and bulk).
 const QUEUE_CAPACITY: usize = 1024;
 const MAX_PENDING_CALLS: usize = 8192;
-/// A link is idle after this many pings without a use.
-const PINGS_UNTIL_IDLE: u32 = 30;
 /// The reason that a peer gives for a rejection is truncated to this many characters.
 const MAX_REASON_CHARS: usize = 1024;
 
@@ -104,9 +103,6 @@ pub struct Route {
     pub to: ReplicaId,
 }
 
-/// Unanswered pings by call id, each with its send time and the peer's boot as known at that time.
-type PendingPings = BTreeMap<u64, (BootTime, Option<KnownBoot>)>;
-
 #[derive(Clone)]
 struct Queues {
     control: mpsc::Sender<v1::Envelope>,
@@ -118,7 +114,7 @@ struct Dialed {
     incoming: Incoming,
     outgoing: Outgoing,
     queues: Queues,
-    pings: PendingPings,
+    pings: Pings,
 }
 
 enum CloseReason {
@@ -381,7 +377,7 @@ impl Link {
         let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
         let mut encoder = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
         encoder.frames = Arc::clone(&self.frames);
-        let (limit, mut pings) = (self.options.connect_timeout, PendingPings::new());
+        let (limit, mut pings) = (self.options.connect_timeout, Pings::default());
         let dial = Dial { env: &self.env, addr, limit, encoder, control: control.clone() };
         let (incoming, outgoing) = Box::pin(dial.open(transport, || self.ping(&mut pings))).await?;
         tracing::debug!(peer = %self.peer, ?transport, "peer link connected");
@@ -395,7 +391,7 @@ impl Link {
         let mut incarnation = None;
         let connected = self.env.clock.boot();
         let mut ticker = self.env.clock.interval(self.options.timing.ping);
-        let mut unused_pings = 0;
+        let mut probes = self.env.clock.interval(pings::probe_period(self.options.timing));
         loop {
             tokio::select! {
                 biased;
@@ -437,11 +433,14 @@ impl Link {
                     if silent > self.options.silence_timeout {
                         return CloseReason::Broken("the peer stopped answering pings");
                     }
-                    let period = self.next_ping_interval(&mut unused_pings);
+                    let is_used = self.is_used.swap(false, Ordering::Relaxed);
+                    let period = pings.next_period(is_used, self.options.timing);
+                    self.is_idle.store(pings.is_idle(), Ordering::Relaxed);
                     if period != ticker.period() {
                         ticker = self.env.clock.interval(period);
                     }
                 }
+                _ = probes.tick(), if !pings.is_idle() => outgoing.push(self.ping(&mut pings)),
                 is_written = outgoing.write() => {
                     if !is_written {
                         return CloseReason::Broken("the connection broke");
@@ -449,14 +448,6 @@ impl Link {
                 }
             }
         }
-    }
-
-    fn next_ping_interval(&self, unused_pings: &mut u32) -> Duration {
-        let is_used = self.is_used.swap(false, Ordering::Relaxed);
-        *unused_pings = if is_used { 0 } else { unused_pings.saturating_add(1) };
-        let is_idle = *unused_pings >= PINGS_UNTIL_IDLE;
-        self.is_idle.store(is_idle, Ordering::Relaxed);
-        if is_idle { self.options.timing.idle_ping() } else { self.options.timing.ping }
     }
 
     /// Opens the send queues and marks the link as up. Idempotent.
@@ -477,7 +468,7 @@ impl Link {
         incarnation: u64,
         body: Body,
         call: u64,
-        pings: &mut PendingPings,
+        pings: &mut Pings,
     ) -> Result<bool, CloseReason> {
         let (wall_ms, now) = (self.env.clock.wall_ms(), self.env.clock.boot());
         let (about, refusal) = match body {
@@ -485,11 +476,9 @@ impl Link {
             Body::Refused(mut refusal) => (refusal.about.take(), Some(refusal)),
             _ => return Ok(false),
         };
-        let Some((sent_at, known)) = pings.remove(&call) else {
+        let Some((took_us, known)) = pings.answer(call, now) else {
             return Err(CloseReason::Broken("the peer replied to an unknown ping"));
         };
-        // Replies arrive in order, so earlier pings will never be answered.
-        *pings = pings.split_off(&call);
         let Some(about) = about else {
             return Err(CloseReason::Broken("the peer did not identify itself"));
         };
@@ -519,7 +508,6 @@ impl Link {
                 self.book.record_self_reported(info);
                 *self.capabilities.lock() = Some(capabilities);
                 *self.space.lock() = space;
-                let took_us = now.0.saturating_sub(sent_at.0);
                 let smoothed_us = (self.round_trip_us.load(Ordering::Relaxed) * 7 + took_us) / 8;
                 self.round_trip_us.store(smoothed_us.min(took_us), Ordering::Relaxed);
                 self.last_pong.store(now.0, Ordering::Relaxed);
@@ -590,14 +578,18 @@ impl Link {
         Some(pongs)
     }
 
-    /// Builds a ping and records it as pending. The silence timeout bounds the number of unanswered pings.
-    fn ping(&self, pings: &mut PendingPings) -> v1::Envelope {
+    /// Builds a ping and records it as pending.
+    fn ping(&self, pings: &mut Pings) -> v1::Envelope {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         // Read the peer's known log position before sending the ping, so that an honest pong cannot report less.
         let known = self.boot_history.known_boot(self.peer);
-        let links = self.connectivity.lock().report_of(self.options.info.id).cloned();
-        let body = Some(Body::Ping(v1::Ping { links, ..self.options.ping(&self.wal) }));
-        pings.insert(call, (self.env.clock.boot(), known));
+        let now = self.env.clock.boot();
+        let connectivity = self.connectivity.lock();
+        let links = connectivity.report_of(self.options.info.id).cloned();
+        let speed = pings.report(connectivity.speeds.own, now);
+        drop(connectivity);
+        let body = Some(Body::Ping(v1::Ping { links, speed, ..self.options.ping(&self.wal) }));
+        pings.send(call, known, now);
         v1::Envelope { call, body, ..Default::default() }
     }
 }

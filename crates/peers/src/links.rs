@@ -89,6 +89,12 @@ impl Links {
         connectivity.report_of(node).is_some_and(|report| report.unfit_groups.contains(&group.0))
     }
 
+    /// Whether a lookup in this node's engine hangs.
+    #[must_use]
+    pub fn has_hung_reads(&self) -> bool {
+        self.connectivity().speeds.has_hung_reads()
+    }
+
     fn start(&self, node: NodeId) -> Option<Arc<Link>> {
         if node == self.options.info.id || self.env.tasks.is_stopping() {
             return None;

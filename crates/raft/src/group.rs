@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_peers::frames::Lane;
-use annulus_peers::{Links, Route};
+use annulus_peers::{Links, MIN_SLOW_US, Route};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_runtime::Env;
@@ -253,13 +253,14 @@ impl Group {
         Ok(())
     }
 
-    /// Whether the whole log is committed and flushed by `target`, but neither synced nor applied here. A leader with a
-    /// hung disk never applies its entry in flight, and must be able to hand over nevertheless.
+    /// Whether the whole log is committed and flushed by `target`, but this node's disk keeps it from being applied here.
+    /// Such a leader may never finish its entry in flight, and must be able to hand over nevertheless.
     fn waits_only_for_apply(&self, target: ReplicaId) -> bool {
         let log = self.log.state();
         let Some(last) = log.last else { return false };
+        let has_slow_reads = self.links.connectivity().speeds.lookup_us() >= MIN_SLOW_US;
         log.committed == Some(last)
-            && self.replica.appends.synced_index() < last.index
+            && (has_slow_reads || self.replica.appends.synced_index() < last.index)
             && self.applied_index() < last.index
             && self.wait_flushed(target, last.index).now_or_never().is_some()
     }

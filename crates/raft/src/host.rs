@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_engine::Engine;
-use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch};
+use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch, Speeds};
 use annulus_proto::v1;
 use annulus_runtime::Env;
 use annulus_types::{Error, GroupId, NodeId, ReplicaId, halt};
@@ -245,6 +245,12 @@ impl Host {
     #[must_use]
     pub fn peer_links(&self) -> Vec<v1::PeerLink> {
         self.links.describe()
+    }
+
+    /// How fast this node's replies and lookups have recently been.
+    #[must_use]
+    pub fn speeds(&self) -> Speeds {
+        self.links.connectivity().speeds.clone()
     }
 
     #[must_use]

@@ -14,6 +14,7 @@ use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
 use annulus_server::kv::Observer;
 use annulus_types::Error;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::forecast::Forecaster;
@@ -41,6 +42,7 @@ pub(crate) struct Diagnostics {
     client_connections: Connections,
     /// Whether the node asks not to lead groups, because its disk is slow.
     has_slow_disk: AtomicBool,
+    slowness: Mutex<Option<v1::Slowness>>,
 }
 
 impl Diagnostics {
@@ -68,11 +70,16 @@ impl Diagnostics {
             forecaster,
             client_connections,
             has_slow_disk: AtomicBool::new(false),
+            slowness: Mutex::default(),
         }
     }
 
     pub(crate) fn set_slow_disk(&self, is_slow: bool) {
         self.has_slow_disk.store(is_slow, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_slowness(&self, slowness: Option<v1::Slowness>) {
+        *self.slowness.lock() = slowness;
     }
 
     /// Handles the `Diagnostics` call.
@@ -130,6 +137,7 @@ impl Diagnostics {
         let space = self.local.env.disk.space(&self.local.options.data_dir).ok();
         let has_metrics = self.local.options.observer.has_metrics;
         let [reads, writes] = self.observer.totals().map(|totals| has_metrics.then_some(totals));
+        let slowness = *self.slowness.lock();
         v1::NodeDiagnostics {
             info: Some((&self.local.info).into()),
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -162,6 +170,8 @@ impl Diagnostics {
             last_backup_at_ms: self.last_backup.at_ms(),
             backup_log: Some(self.log_report.get()),
             has_slow_disk: self.has_slow_disk.load(Ordering::Relaxed),
+            slowness,
+            crashes_at_ms: Vec::new(),
             setup: Some(self.setup.facts()),
             oldest_transaction: self.oldest_transaction(),
             forecast: self.forecaster.forecast(),

@@ -126,6 +126,7 @@ impl ReplicaReporter {
             requires_tls: self.local.options.auth.requires_tls,
             sync_us: None,
             has_slow_disk: false,
+            slow_cause: 0,
             highest_revision: self.store.shards.highest_revision(),
             space: *self.local.space.lock(),
             led_shards: None,

@@ -24,8 +24,8 @@ use crate::io::channels::Channels;
 use crate::policy::adopt::held_replicas;
 use crate::policy::executor::Now;
 use crate::policy::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
-use crate::policy::rebuild;
 use crate::policy::usage::Usage;
+use crate::policy::{rebuild, slow_marks};
 use crate::stored::command::Outcome;
 use crate::stored::command::nodes::{Admission, admission, last_copy, outdated};
 use crate::stored::machine::{ManagerMachine, operation_of, outcome_of};
@@ -84,6 +84,8 @@ impl LeaderState {
         if let Some(led) = &request.led_shards {
             self.observations.meter.record(state, led, now_ms);
         }
+        let now = Now { mono_ms: now_ms, ..self.last };
+        slow_marks::record(state, &mut self.observations, request, now);
         let (observed, id) = (&self.observations, request.info.as_ref().map_or(0, |info| info.id));
         reply.peer_sync_us = request.sync_us.and_then(|_| observed.peer_sync_us(state, id, now_ms));
         reply.admitted = true;

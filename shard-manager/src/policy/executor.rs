@@ -75,7 +75,7 @@
 //!
 //! `replace` and `leadership` implement the states, `health` classifies replicas, and `undo` rolls back. `orphans`
 //! cleans up after interrupted moves and membership changes, and `unproven` reports what `orphans` cannot clean up.
-//! `slow_disks` chooses the successors of a leader whose disk is slow, and `zones` those under `leader_zones`.
+//! `slow_nodes` chooses the successors of a slow leader, and `zones` those under `leader_zones`.
 
 mod disks;
 mod health;
@@ -83,7 +83,7 @@ mod leadership;
 mod orphans;
 mod replace;
 mod round;
-mod slow_disks;
+mod slow_nodes;
 mod undo;
 mod unproven;
 mod view;
@@ -120,7 +120,7 @@ pub fn next(state: &v1::ManagerState, observations: &ObservedState, now: Now) ->
     round.begin(&observed);
     round.return_leadership_home();
     round.clean_up(&observed);
-    for note in view.unproven_notes(&observed).into_iter().chain(view.slow_disk_notes()) {
+    for note in view.unproven_notes(&observed).into_iter().chain(view.slow_node_notes()) {
         round.propose(Change::Note(note));
     }
     round.into_actions()

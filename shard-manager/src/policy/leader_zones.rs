@@ -32,7 +32,7 @@ pub(crate) fn choose(
 }
 
 /// The preferred leaders by group id. A usable voter is intact and has disk space, and its node is up, is not
-/// draining and has no slow disk. A pinned voter may have a slow disk.
+/// draining and is not slow. A pinned voter may be slow.
 pub(crate) fn preferred(state: &v1::ManagerState, observed: &ObservedState) -> BTreeMap<u64, u32> {
     if state.leader_zones.is_empty() {
         return BTreeMap::new();
@@ -47,7 +47,7 @@ pub(crate) fn preferred(state: &v1::ManagerState, observed: &ObservedState) -> B
     let serves = |it: &v1::MemberRoute| {
         !it.learner && staying.contains(&it.node) && !broken.contains(&it.replica)
     };
-    let mut leaders = choose(state, |it| serves(it) && !observed.has_slow_disk(it.node));
+    let mut leaders = choose(state, |it| serves(it) && !observed.is_slow(it.node));
     let has_pin = |group: &&v1::GroupRecord| members_on(group, group.pinned).any(|it| serves(&it));
     leaders.extend(state.groups.iter().filter(has_pin).map(|group| (group.id, group.pinned)));
     leaders

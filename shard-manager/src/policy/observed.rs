@@ -65,7 +65,8 @@ struct NodeObservation {
     requires_tls: bool,
     /// The node's recent log sync latency, if it has synced.
     sync_us: Option<u64>,
-    has_slow_disk: bool,
+    /// The cause for which leaders leave the node, as decided by `slow_marks`.
+    slow_cause: Option<v1::SlowCause>,
     space: Option<v1::NodeSpace>,
     /// The zone with which the node was started, which may differ from the one in its record.
     zone: String,
@@ -114,7 +115,8 @@ struct LearnerProgress {
 /// Everything that the leader of group 0 has observed in its term.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedState {
-    since_ms: u64,
+    /// When the term began.
+    pub(crate) since_ms: u64,
     nodes: BTreeMap<u32, NodeObservation>,
     /// When each group's leader last reported a committed, non-joint membership.
     settled: BTreeMap<u64, u64>,
@@ -159,7 +161,6 @@ impl ObservedState {
         latest.policy_version = request.policy_version.unwrap_or(0);
         latest.requires_tls = request.requires_tls;
         latest.sync_us = request.sync_us;
-        latest.has_slow_disk = request.has_slow_disk;
         latest.space = request.space;
         latest.zone = request.info.as_ref().map(|info| info.zone.clone()).unwrap_or_default();
         self.highest_revision = self.highest_revision.max(request.highest_revision);
@@ -257,10 +258,18 @@ impl ObservedState {
         self.nodes.get(&node).is_some_and(|latest| latest.can_split)
     }
 
-    /// Whether the node's last heartbeat asked that it lead no groups, because its disk is slow.
+    /// Whether the node should lead no groups, because it is slow.
     #[must_use]
-    pub fn has_slow_disk(&self, node: u32) -> bool {
-        self.nodes.get(&node).is_some_and(|latest| latest.has_slow_disk)
+    pub fn is_slow(&self, node: u32) -> bool {
+        self.slow_cause(node).is_some()
+    }
+
+    pub(crate) fn slow_cause(&self, node: u32) -> Option<v1::SlowCause> {
+        self.nodes.get(&node)?.slow_cause
+    }
+
+    pub(crate) fn set_slow_cause(&mut self, node: u32, cause: Option<v1::SlowCause>) {
+        self.nodes.entry(node).and_modify(|latest| latest.slow_cause = cause);
     }
 
     /// The disk space in the node's last heartbeat, if that had any.

@@ -27,7 +27,6 @@ use super::damage::Findings;
 use super::export::ExportTables;
 use super::flush::flush_in_steps;
 use super::gaps::Gaps;
-use super::hung_reads::HungReads;
 use super::numbers::{self, BatchNumbers};
 use super::overlap::Overlap;
 use super::partitions::Partitions;
@@ -37,6 +36,7 @@ use super::shrink::Shrinker;
 use super::throttle::Throttle;
 use super::{FjallOptions, check, is_environmental};
 use crate::EngineError;
+use crate::lookup_meter::LookupMeter;
 use crate::row_cache::RowCache;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -63,7 +63,7 @@ pub(super) struct Shared {
     pub(super) lookups: Overlap,
     pub(super) write_lookups: Overlap,
     pub(super) seeks: Overlap,
-    pub(super) hung_reads: HungReads,
+    pub(super) lookup_meter: LookupMeter,
     pub(super) control: Arc<WriterControl>,
     pub(super) status: Status,
     /// Held for each merge and sweep.
@@ -365,7 +365,7 @@ impl Watchdog {
 fn watch(shared: &Arc<Shared>) {
     let mut watchdog = Watchdog::default();
     while let Some(iteration) = shared.control.poll_iteration(WATCHDOG_INTERVAL) {
-        if shared.hung_reads.tick() >= STALL_TIMEOUT_S {
+        if shared.lookup_meter.tick() >= STALL_TIMEOUT_S {
             shared.control.fail(&format!("a read from disk has hung for {STALL_TIMEOUT_S} s"));
         } else if watchdog.tick(iteration, &shared.throttle) {
             shared

@@ -64,11 +64,8 @@ impl Leadership {
         futures_util::future::join_all(over).await;
     }
 
-    /// Transfers the leadership of one group to an eligible voter, preferring few broken links and a long log.
-    pub(crate) async fn transfer(&self, group: &Group, limit: Duration) {
-        if !group.is_leader() {
-            return;
-        }
+    /// Picks an eligible voter, preferring one that is fit, has few broken links and has a long log.
+    pub(super) fn successor(&self, group: &Group) -> Option<NodeId> {
         let can_lead = |node| {
             let is_other = node != self.links.options().info.id;
             is_other && self.links.is_up(node)
@@ -95,11 +92,18 @@ impl Leadership {
                 })
             }
         };
-        let Some(target) = target else {
+        target.map(|member| member.node)
+    }
+
+    /// Transfers the leadership of one group to its successor.
+    pub(crate) async fn transfer(&self, group: &Group, limit: Duration) {
+        if !group.is_leader() {
+            return;
+        }
+        let Some(target) = self.successor(group) else {
             tracing::debug!(group = %group.id(), "no other voter is reachable and has the disk space to lead");
             return;
         };
-        let target = target.node;
         match group.transfer(target, limit).await {
             Ok(()) => {
                 tracing::info!(group = %group.id(), to = %target, "leadership transferred");

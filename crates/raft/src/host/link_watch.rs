@@ -3,12 +3,15 @@
 //! Forwarded calls, transactions, backups and the manager's heartbeats all have a leader at one end, so they work again
 //! once neither end of the link leads anything. The manager cannot arrange that, because it may be unable to reach the
 //! leader. A handover is an ordinary transfer (R1 c and e), so a wrong report cannot affect safety.
+//!
+//! The same task renews all that this node reports in its pings, including its speed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use annulus_engine::Engine;
 use annulus_peers::Links;
 use annulus_proto::v1;
 use annulus_runtime::{Env, OnEnd};
@@ -33,6 +36,7 @@ pub(super) struct LinkWatch {
     pub(super) registry: Arc<Registry>,
     pub(super) syncs: Arc<SyncMeter>,
     pub(super) wal: Wal,
+    pub(super) engine: Arc<dyn Engine>,
     /// Whether the node is giving up its leaderships in order to stop.
     pub(super) is_leaving: AtomicBool,
     pub(super) handovers: AtomicU64,
@@ -45,10 +49,16 @@ impl LinkWatch {
         self.env.tasks.spawn_until_stop("link watch", async move {
             let mut interval = clock.interval(INTERVAL);
             let (mut logged, mut next_attempts) = (Vec::new(), BTreeMap::new());
+            let mut sampled_s = 0;
             loop {
                 interval.tick().await;
                 let Some(watch) = weak.upgrade() else { return };
                 let groups = watch.registry.groups();
+                let now_s = clock.monotonic_us() / 1_000_000;
+                if now_s != sampled_s {
+                    sampled_s = now_s;
+                    watch.sample_speed(&groups);
+                }
                 let broken = watch.update_report(&groups);
                 if broken != logged {
                     let peers: Vec<u32> = broken.iter().map(|node| node.0).collect();
@@ -66,12 +76,26 @@ impl LinkWatch {
         });
     }
 
+    /// A node that catches up after its start is busy rather than slow, so the comparison with its peers begins later.
+    fn sample_speed(&self, groups: &[Arc<Group>]) {
+        let lookups = self.engine.sample_lookups();
+        let is_caught_up =
+            !groups.is_empty() && groups.iter().all(|group| group.replica.progress.is_caught_up());
+        let is_leader = groups.iter().any(|group| group.is_leader());
+        let speeds = &mut self.links.connectivity().speeds;
+        speeds.record_lookups(lookups.mean_us, lookups.pending_s);
+        if is_caught_up || is_leader || !speeds.recent().is_empty() {
+            speeds.end_second(self.env.clock.boot());
+        }
+    }
+
     /// Returns the peers to which the link is broken.
     fn update_report(&self, groups: &[Arc<Group>]) -> Vec<NodeId> {
         // The leader of an idle group cannot tell that a stored replica is not open.
         let mut unfit: BTreeSet<u64> =
             self.wal.streams().iter().map(|stream| stream.group.0).collect();
-        if !self.is_leaving.load(Ordering::Relaxed) && !self.syncs.is_hung() {
+        let is_hung = self.syncs.is_hung() || self.links.has_hung_reads();
+        if !self.is_leaving.load(Ordering::Relaxed) && !is_hung {
             for group in groups.iter().filter(|group| group.check_trusted().is_ok()) {
                 unfit.remove(&group.id().0);
             }

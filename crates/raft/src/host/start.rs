@@ -216,6 +216,7 @@ impl Host {
                 registry: registry(),
                 syncs: Arc::clone(&syncs),
                 wal: stores.wal.clone(),
+                engine: Arc::clone(&stores.engine),
                 is_leaving: false.into(),
                 handovers: 0.into(),
             }),

@@ -83,13 +83,15 @@ impl Ticker {
         let is_unfit = turn.is_multiple_of(20)
             && (group.replica.health.distrusted().is_some()
                 || group.replica.disk_limits.rejects_entries()
-                || self.is_only_own_disk_hung(group));
+                || self.is_only_own_disk_hung(group)
+                || self.are_only_own_reads_hung(group));
         if is_unfit && group.is_leader() && !view.revoked {
             tracing::debug!(
                 group = %group.id(),
                 is_corrupt = group.replica.health.distrusted().is_some(),
                 is_disk_full = group.replica.disk_limits.rejects_entries(),
                 is_disk_hung = self.syncs.is_hung(),
+                has_hung_reads = self.links.has_hung_reads(),
                 "this replica is unfit to lead"
             );
             let (leadership, group) = (Arc::clone(&self.leadership), Arc::clone(group));
@@ -114,6 +116,12 @@ impl Ticker {
         let synced_index = group.replica.appends.synced_index();
         self.syncs.is_hung()
             && group.log.state().committed.is_some_and(|id| id.index > synced_index)
+    }
+
+    /// Whether a lookup hangs on this node, while the voter that would take over is fit to lead.
+    fn are_only_own_reads_hung(&self, group: &Group) -> bool {
+        let is_fit = |node| !self.links.is_unfit(node, group.id());
+        self.links.has_hung_reads() && self.leadership.successor(group).is_some_and(is_fit)
     }
 
     /// Resets openraft's backoff for the replicas on a node that is reachable again.

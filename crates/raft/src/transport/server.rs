@@ -279,6 +279,7 @@ impl Inbound {
                 self.server.links.book.record_self_reported(info);
                 let now = self.server.env.clock.boot();
                 self.server.links.connectivity().record_ping(from.0, ping.links, now);
+                self.server.links.connectivity().speeds.record_ping(from.0, ping.speed, now);
                 let about = Some(self.server.links.ping());
                 self.reply(&envelope, Body::Pong(v1::Pong { about }));
                 true

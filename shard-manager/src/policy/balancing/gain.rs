@@ -61,7 +61,7 @@ pub(super) fn displaced_leader(
         if leaders.get(&group.id).is_some_and(|leader| leader.node != wanted) {
             return Some(wanted);
         }
-        group.members.iter().map(|member| member.node).find(|node| observed.has_slow_disk(*node))
+        group.members.iter().map(|member| member.node).find(|node| observed.is_slow(*node))
     })
 }
 

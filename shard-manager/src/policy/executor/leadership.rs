@@ -6,7 +6,7 @@
 //!
 //! A group works under any leader, so returning leadership to the home is not a move. One group per second is
 //! transferred, least recently tried first, and no group is retried within [`HOME_RETRY_MS`]. Groups with a running
-//! move are skipped. Leadership leaves a node with a slow disk at the same pace, unless an operator pinned it there.
+//! move are skipped. Leadership leaves a slow node at the same pace, unless an operator pinned it there.
 //! With the setting `leader_zones`, the module `zones` chooses the target instead of the home.
 
 use std::collections::BTreeSet;
@@ -223,7 +223,7 @@ impl View<'_> {
     }
 
     /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
-    /// voters with disk space, then those that are caught up, then those not draining, then those without a slow disk,
+    /// voters with disk space, then those that are caught up, then those not draining, then those that are not slow,
     /// then the best leader zone, then the preferred leader, then the longest log. A voter that was refused for its
     /// broken links is tried again only if all were.
     pub(super) fn successor(
@@ -246,7 +246,7 @@ impl View<'_> {
                 self.observations.has_full_disk(member.node),
                 !is_caught_up(report, **member),
                 draining,
-                self.observations.has_slow_disk(member.node),
+                self.observations.is_slow(member.node),
                 self.rank(record.id, member.node),
                 member.node != preferred,
                 u64::MAX - member.matched,
@@ -265,14 +265,14 @@ impl View<'_> {
         able.get(place).map(|member| member.node)
     }
 
-    /// The node that should lead, if it does not yet: the one that an operator pinned, or else the home unless its disk
-    /// is slow, or else a voter with a faster disk than the leader. Leader zones take the place of the home.
+    /// The node that should lead, if it does not yet: the one that an operator pinned, or else the home unless it is
+    /// slow, or else a faster voter than the leader. Leader zones take the place of the home.
     fn wanted(&self, leader: &ReplicaObservation, record: &v1::GroupRecord) -> Option<u32> {
         if let Some(preferred) = self.preferred.get(&record.id) {
             return self.in_turn(leader, record, &self.zone_targets(leader, record, *preferred));
         }
         let is_pinned = record.pinned != 0 && self.can_lead(leader, record, record.pinned);
-        let is_slow = |node| self.observations.has_slow_disk(node);
+        let is_slow = |node| self.observations.is_slow(node);
         let node = if is_pinned || record.pinned == leader.node && is_slow(leader.node) {
             record.pinned
         } else if !is_slow(record.home) && self.can_lead(leader, record, record.home) {

@@ -7,7 +7,7 @@ mod members;
 mod notes;
 mod properties;
 mod replication;
-mod slow_disks;
+mod slow_nodes;
 mod timeouts;
 mod world;
 mod zones;

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - A preferred leader that cannot take over yet only delays the transfer. Leadership goes to a worse zone instead
-//!   only to leave a slow or full disk, or a replica that is being removed.
+//!   only to leave a slow node, a full disk or a replica that is being removed.
 //! - A planned change of home transfers nothing.
 //! - A leader that is replaced hands over to its replacement, if the other voters are in worse zones.
 
@@ -49,7 +49,7 @@ impl View<'_> {
         let rank = |node: u32| self.rank(record.id, node);
         let mut voters = self.faster_voters(leader, record);
         voters.sort_by_key(|node| (rank(*node), *node != preferred));
-        if self.observations.has_slow_disk(leader.node) {
+        if self.observations.is_slow(leader.node) {
             return voters;
         }
         if rank(preferred) < rank(leader.node) {
@@ -79,7 +79,7 @@ impl View<'_> {
 
     fn is_usable(&self, node: u32) -> bool {
         self.state.node(node).is_some_and(|it| is_up(it) && !it.draining)
-            && !self.observations.has_slow_disk(node)
+            && !self.observations.is_slow(node)
             && !self.observations.has_full_disk(node)
     }
 

@@ -89,10 +89,10 @@ fn blocker(
         )
     } else if let Some(reason) = cluster_blocker(state, now.group_ms) {
         reason
-    } else if observed.has_slow_disk(merge.home)
+    } else if observed.is_slow(merge.home)
         && !leader_zones::preferred(state, observed).contains_key(&first)
     {
-        format!("node {} must lead both groups, but its disk is slow", merge.home)
+        format!("node {} must lead both groups, but it is slow", merge.home)
     } else if would_overload(state, observed, now, second, merge.home) {
         format!("node {} would serve too much of the load with both groups", merge.home)
     } else if Backoff::of(state).is_delayed(&rehome, now.group_ms) {

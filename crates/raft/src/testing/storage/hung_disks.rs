@@ -143,3 +143,28 @@ async fn leader_keeps_serving_reads_if_all_disks_hang() {
     let read = cluster.read(1, "x", false, ms(20)).await;
     assert_eq!(read.expect("node 1 still has its lease"), Some(1));
 }
+
+fn hang_reads(cluster: &TestCluster, node: u32) {
+    cluster.node(node).process().engine.lookups.lock().pending_s = 5;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_whose_write_hangs_in_a_lookup_hands_over_only_to_a_fit_voter() {
+    let cluster = Box::pin(TestCluster::new(3, 95, Weakened::default())).await;
+    for node in 1..=3 {
+        cluster.host(node).links.set_nodes((1..=3).map(annulus_types::NodeId).collect());
+    }
+    hang_reads(&cluster, 2);
+    hang_reads(&cluster, 3);
+    pass(ms(3_000)).await;
+    hang_reads(&cluster, 1);
+    let _lookup = cluster.hold_apply(1).await;
+    cluster.propose(1, "x", 1, ms(100)).await.expect_err("the leader applies nothing");
+    let term = cluster.group(1).status().term;
+    pass(ms(5_000)).await;
+    assert!(cluster.has_lease(1) && cluster.group(1).status().term == term);
+
+    cluster.node(2).process().engine.lookups.lock().pending_s = 0;
+    assert_eq!(cluster.leader_among(&[2, 3]).await, 2);
+    assert_eq!(cluster.register(2, "x"), Some(1), "the entry was committed");
+}

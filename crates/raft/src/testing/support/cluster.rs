@@ -93,7 +93,7 @@ impl TestCluster {
         cluster
     }
 
-    fn node(&self, number: u32) -> &TestNode {
+    pub(crate) fn node(&self, number: u32) -> &TestNode {
         self.nodes.get(&number).expect("the node exists")
     }
 

@@ -91,7 +91,7 @@ pub(crate) struct Process {
     pub(crate) disk: Arc<DiskSwitch>,
     /// The reasons that peers gave for permanently rejecting the data directory.
     pub(crate) dead: Arc<Mutex<Vec<String>>>,
-    engine: Arc<ProcessEngine>,
+    pub(crate) engine: Arc<ProcessEngine>,
 }
 
 impl TestNode {

@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use annulus_engine::{Batch, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, View};
+use annulus_engine::{
+    Batch, Engine, EngineError, EngineStats, LookupTimes, MemoryEngine, Reader, Row, View,
+};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -17,6 +19,7 @@ pub(crate) struct ProcessEngine {
     durable: Arc<Mutex<Vec<Row>>>,
     is_trusted: bool,
     ended: AtomicBool,
+    pub(crate) lookups: Mutex<LookupTimes>,
 }
 
 fn everything() -> Range<Bytes> {
@@ -40,7 +43,7 @@ impl ProcessEngine {
         durable: Arc<Mutex<Vec<Row>>>,
         is_trusted: bool,
     ) -> Self {
-        Self { rows, durable, is_trusted, ended: AtomicBool::new(false) }
+        Self { rows, durable, is_trusted, ended: AtomicBool::new(false), lookups: Mutex::default() }
     }
 
     /// Makes every later call fail.
@@ -91,6 +94,10 @@ impl Engine for ProcessEngine {
 
     fn is_crash_safe(&self) -> bool {
         self.is_trusted
+    }
+
+    fn sample_lookups(&self) -> LookupTimes {
+        *self.lookups.lock()
     }
 
     fn stats(&self) -> EngineStats {

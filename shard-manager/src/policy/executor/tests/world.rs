@@ -97,6 +97,8 @@ pub struct World {
     pub broken_links: BTreeSet<u32>,
     /// Nodes that report a slow disk.
     pub slow_disks: BTreeSet<u32>,
+    /// The cause that they give.
+    pub slow_cause: v1::SlowCause,
     /// Nodes whose replicas report a full disk.
     pub full_disks: BTreeSet<u32>,
     /// The disk space of the nodes that report any.
@@ -150,6 +152,7 @@ impl World {
             refuses_leadership: BTreeSet::new(),
             broken_links: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
+            slow_cause: v1::SlowCause::Unspecified,
             full_disks: BTreeSet::new(),
             space: BTreeMap::new(),
             leaderless: BTreeSet::new(),
@@ -419,10 +422,17 @@ impl World {
                 era,
                 manager_incarnation: self.state.incarnation,
                 has_slow_disk: self.slow_disks.contains(&id),
+                slow_cause: self.slow_cause.into(),
                 space: self.space.get(&id).copied(),
                 ..Default::default()
             };
             self.observations.record_heartbeat(&request, self.now.mono_ms);
+            crate::policy::slow_marks::record(
+                &self.state,
+                &mut self.observations,
+                &request,
+                self.now,
+            );
             let healthy = self.nodes[&id].replicas.iter().filter(|(_, held)| !held.halted);
             let healthy = healthy.map(|(replica, _)| *replica).collect();
             self.last_reports.insert(id, (incarnation, healthy));

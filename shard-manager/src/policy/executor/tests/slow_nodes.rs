@@ -1,4 +1,4 @@
-//! Leadership leaves a node that reports a slow disk, and returns afterwards.
+//! Leadership leaves a node that reports that it is slow, and returns afterwards.
 
 use super::timeouts::pass;
 use super::*;
@@ -83,4 +83,52 @@ fn node_is_compared_with_the_upper_median_of_its_peers() {
         world.observations.peer_sync_us(&world.state, node, world.now.mono_ms + later_ms)
     };
     assert_eq!([peers(1, 0), peers(3, 0), peers(1, 5_000)], [Some(70), Some(900), None]);
+}
+
+#[test]
+fn late_replies_move_leaders_only_off_the_first_of_three_voters_even_if_the_manager_changes() {
+    let mut world = settled();
+    world.slow_cause = v1::SlowCause::Replies;
+    world.slow_disks.insert(3);
+    pass(&mut world, 5_000);
+    assert_eq!(led_by(&world, 3), [0; 0]);
+    world.slow_disks.insert(1);
+    for _ in 0..2 {
+        for _ in 0..100 {
+            assert_eq!(turn(&mut world), []);
+        }
+        world.change_manager();
+    }
+    let note = world.state.history.last().unwrap();
+    assert_eq!(note.what, "node 3 asks not to lead because it is slow");
+}
+
+/// Lets `seconds` pass while only the shards whose home is node 2 get requests.
+fn overload_node_2(world: &mut World, seconds: u64) {
+    let mut led = v1::LedShards { interval_ms: 1_000, ..Default::default() };
+    for (id, shard) in (0..).zip(&world.state.shards) {
+        let is_hot = world.state.group(shard.group).unwrap().home == 2;
+        led.shards.push(id);
+        led.bytes.push(0);
+        led.requests.push(if is_hot { 5_000 } else { 0 });
+    }
+    for _ in 0..seconds {
+        world.observations.meter.record(&world.state, &led, world.now.mono_ms);
+        pass(world, 1_000);
+    }
+}
+
+#[test]
+fn overloaded_node_keeps_its_leaders_unless_it_hangs_and_load_does_not_bring_them_back() {
+    let mut world = settled();
+    world.slow_disks.insert(2);
+    for (cause, leads) in [
+        (v1::SlowCause::Replies, true),
+        (v1::SlowCause::HungReads, false),
+        (v1::SlowCause::Reads, false),
+    ] {
+        world.slow_cause = cause;
+        overload_node_2(&mut world, 10);
+        assert_eq!(led_by(&world, 2).is_empty(), !leads, "{cause:?}");
+    }
 }
