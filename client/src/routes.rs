@@ -14,6 +14,7 @@
 
 mod balance;
 mod fallback;
+mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use annulus_types::{
 
 pub use self::balance::ReplicaPolicy;
 pub(crate) use self::balance::{Balancer, ReadOutcome};
+pub(crate) use self::stalls::ReadKind;
 
 /// How long a down node is tried last: long enough to cover a failover (1 s), and short enough to find a restarted node
 /// quickly.

@@ -4,12 +4,13 @@ use annulus_types::{ErrorKind, NodeId};
 
 use super::Inner;
 use crate::retry::Failure;
-use crate::routes::{ReadOutcome, Target};
+use crate::routes::{ReadKind, ReadOutcome, Selector, Target};
 
 /// A read in flight. It is reported on drop, so that a cancelled one is too.
 struct InFlight<'a> {
     inner: &'a Inner,
     node: NodeId,
+    kind: ReadKind,
     sent_us: u64,
     outcome: ReadOutcome,
 }
@@ -17,7 +18,12 @@ struct InFlight<'a> {
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         let now_us = self.inner.now_us();
-        self.inner.cache.lock().balancer.finish(self.node, self.outcome, self.sent_us, now_us);
+        let is_served = self.outcome == ReadOutcome::Served;
+        let mut cache = self.inner.cache.lock();
+        cache.balancer.stalls.record(self.node, self.kind, is_served, self.sent_us, now_us);
+        if self.kind == ReadKind::Lookup {
+            cache.balancer.finish(self.node, self.outcome, self.sent_us, now_us);
+        }
     }
 }
 
@@ -25,12 +31,20 @@ impl Drop for InFlight<'_> {
 pub(super) struct Measurement<'a>(Option<InFlight<'a>>);
 
 impl<'a> Measurement<'a> {
-    /// Starts measuring an attempt at `target`, if it `is_balanced` and goes there directly.
-    pub(super) fn start(inner: &'a Inner, target: &Target, is_balanced: bool) -> Self {
-        Self((is_balanced && !target.is_detour).then(|| {
+    /// Starts measuring an attempt at `target`, if any replica may serve it and it goes there directly.
+    pub(super) fn start(
+        inner: &'a Inner,
+        target: &Target,
+        selector: Selector,
+        kind: ReadKind,
+    ) -> Self {
+        Self((selector.is_balanced() && !target.is_detour).then(|| {
             let (node, sent_us) = (target.node, inner.now_us());
-            inner.cache.lock().balancer.start(node, sent_us);
-            InFlight { inner, node, sent_us, outcome: ReadOutcome::Inconclusive }
+            // The time of a scan depends too much on its range to count towards a node's latency.
+            if kind == ReadKind::Lookup {
+                inner.cache.lock().balancer.start(node, sent_us);
+            }
+            InFlight { inner, node, kind, sent_us, outcome: ReadOutcome::Inconclusive }
         }))
     }
 

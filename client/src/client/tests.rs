@@ -15,6 +15,7 @@ mod fallback;
 mod paused;
 mod reads;
 mod shard;
+mod slow;
 mod stats;
 mod streams;
 mod traffic;

@@ -3,14 +3,18 @@
 //! The candidates are narrowed in steps, and a step that would leave none is skipped:
 //!
 //! 1. replicas whose circuit breaker admits a request, unless that would exclude more than half of them;
-//! 2. with [`ReplicaPolicy::Latency`], replicas that are not much slower than the fastest;
+//! 2. with [`ReplicaPolicy::Latency`], replicas that have not stalled reads lately (`stalls`), and are not much slower
+//!    than the fastest;
 //! 3. replicas in the client's zone.
 //!
-//! The policy then picks one. An excluded replica gets an occasional read, so that its recovery is noticed.
+//! The policy then picks one. A replica that is excluded for its latency or zone gets an occasional read, so that a
+//! change is noticed.
 
 use std::collections::BTreeMap;
 
 use annulus_types::{NodeId, NodeInfo};
+
+use super::stalls::Stalls;
 
 /// A circuit breaker opens after this many consecutive failures.
 const MAX_FAILURES: u32 = 5;
@@ -28,7 +32,8 @@ const PROBE_INTERVAL_US: u64 = 100_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaPolicy {
-    /// Avoids replicas that take more than twice as long as the fastest, plus 1 ms, and picks the least busy other one.
+    /// Avoids replicas that have stalled reads lately, or take more than twice as long as the fastest, plus 1 ms. Picks
+    /// the least busy other one.
     #[default]
     Latency,
     /// Uses the replicas in turn.
@@ -79,11 +84,12 @@ pub(crate) struct Balancer {
     /// Differs between clients, so that their random and sticky choices do too.
     seed: u64,
     loads: BTreeMap<NodeId, Load>,
+    pub(crate) stalls: Stalls,
 }
 
 impl Balancer {
     pub(crate) fn new(policy: ReplicaPolicy, zone: Option<String>, seed: u64) -> Self {
-        Self { policy, zone, seed, loads: BTreeMap::new() }
+        Self { policy, zone, seed, ..Self::default() }
     }
 
     /// Picks one of `replicas`. `turn` increases with every call.
@@ -99,6 +105,13 @@ impl Balancer {
             replicas.retain(|node| load(node).admits(now_us));
         }
         let is_measuring = self.policy == ReplicaPolicy::Latency;
+        if is_measuring {
+            let ids = replicas.iter().map(|node| node.id);
+            let is_slow = |node: &NodeId| self.stalls.is_slow(*node, ids.clone(), now_us);
+            let slow: Vec<NodeId> = ids.clone().filter(is_slow).collect();
+            debug_assert!(slow.len() * 2 <= replicas.len(), "most replicas are slow: {slow:?}");
+            replicas.retain(|node| !slow.contains(&node.id));
+        }
         let admitted =
             (is_measuring && roll.is_multiple_of(PROBE_ONE_IN)).then(|| replicas.clone());
         if is_measuring

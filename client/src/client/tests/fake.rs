@@ -26,6 +26,8 @@ pub(super) enum Action {
     Corrupt,
     /// Neither executes the request nor replies.
     Hang,
+    /// Serves the request after this time.
+    Delay(Duration),
     /// Executes the request and reports an unknown outcome.
     LoseReply,
     /// Executes the request and never replies.
@@ -160,6 +162,7 @@ impl Node {
         match &action {
             Some(Action::Reject(error)) => return Err(status_of(error)),
             Some(Action::Hang) => return std::future::pending().await,
+            Some(Action::Delay(delay)) => tokio::time::sleep(*delay).await,
             _ => {}
         }
         let done = {
