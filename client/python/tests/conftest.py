@@ -22,7 +22,9 @@ def client(cluster: Cluster) -> Iterator[annulus.Client]:
 
 
 @pytest.fixture
-def proxy(cluster: Cluster) -> Iterator[Proxy]:
+def proxy(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+    # On a busy host, the client would find the proxy slow and go around it.
+    monkeypatch.setattr("annulus._stalls._MEASURED", set())
     with proxy_to(cluster.endpoints[0]) as proxy:
         yield proxy
 

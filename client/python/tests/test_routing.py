@@ -252,6 +252,28 @@ def test_routes_follow_new_leaders_and_addresses(proxy: Proxy, nodes: list[Proxy
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("has_shard_moved", [False, True])
+def test_a_former_leader_loses_its_whole_group_at_once(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch, has_shard_moved: bool
+) -> None:
+    monkeypatch.setattr("annulus._discovery.Discovery._start", lambda discovery: None)
+
+    async def main() -> None:
+        async with routed(proxy) as client:
+            assert (router := client._cluster._router)
+            shard = token_of(KEYS[0].encode()) * 8 >> 32
+            routes = router.table.shards
+            group = [n for n, route in enumerate(routes) if route.group == routes[shard].group]
+            former = router.leaders[shard] % 3 + 1
+            router.leaders[:] = [former] * 8
+            routes[shard].epoch -= has_shard_moved
+            await client.get(KEYS[0])
+            rerouted = [n for n, node in enumerate(router.leaders) if node != former]
+            assert rerouted == ([shard] if has_shard_moved else group)
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("fault", ["refused", "silent", "other node", "other cluster"])
 def test_calls_avoid_a_wrong_address(
     proxy: Proxy, nodes: list[Proxy], tmp_path: Path, caplog: pytest.LogCaptureFixture, fault: str

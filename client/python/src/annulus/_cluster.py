@@ -1,7 +1,8 @@
 """The calls to the endpoints, with failover and retries.
 
-Nodes forward the calls that they cannot serve, so the client stays with one endpoint until an attempt fails there. The
-first attempt of a call for one shard goes through the `Router` instead, if that has a route.
+Nodes forward the calls that they cannot serve, so the client stays with one endpoint until an attempt fails there.
+Another stands in while that one is slow. The first attempt of a call for one shard goes through the `Router` instead,
+if that has a route.
 
 Invariant (W4): once an attempt of a write may have been applied, a later refusal does not hide that.
 """
@@ -284,10 +285,14 @@ class Cluster:
         start = now()
         try:
             router.calls.add(retry)
-            if node := nodes[shard]:
+            node = nodes[shard]
+            replica = router.address(node) if is_weak else None
+            if node and not (replica and self.endpoints.should_bypass(replica)):
                 # If the node hangs and is the endpoint under another name, there must be time for the next one.
                 limit, endpoint = retry.limit() / 2, self.endpoints.current.channels[0]
                 result = await router.attempt(node, method, request, reply, limit, self._bearer.metadata(), endpoint)
+                if replica:
+                    self.endpoints.stalls.record(replica, method, start, now(), is_served=type(result) is reply)
             if type(result) is not reply:
                 retry.spent = min(now() - start, retry.limit() / 2)
                 if isinstance(result, PreconditionFailed):
@@ -301,13 +306,15 @@ class Cluster:
                         nodes[:] = [0 if other == node else other for other in nodes]
                 # Refusals are repeated too. They may come from another cluster, and have no text in a pipeline.
                 is_in_doubt = isinstance(result, OutcomeUnknown)
-                if is_in_doubt and (current := self.endpoints.current).address == router.address(node):
-                    self.fail_over(current)
+                if is_in_doubt and (chosen := self.endpoints.choose()).address == router.address(node):
+                    self.fail_over(chosen)
                 if result:
                     _count_attempt(method, request)
                 result = await self.call(method, request, reply, retry, writes=writes, is_in_doubt=is_in_doubt)
         finally:
             router.calls.discard(retry)
+        if not is_weak and node not in (0, result.receipt.node):
+            router.leader_moved(shard, node, result.receipt)
         nodes[shard] = result.receipt.node
         answer: Reply = result
         return answer
@@ -330,7 +337,7 @@ class Cluster:
             await self.check_role(retry)
         while True:
             try:
-                retry.endpoint = self.endpoints.current
+                retry.endpoint = self.endpoints.choose()
                 answer: Reply = await self._attempt(retry.endpoint, method, request, reply, retry)
                 return answer
             except Exception as error:
@@ -351,9 +358,11 @@ class Cluster:
         self.check_open()
         user, start = object(), now()
         channel, metadata = self.prepare(endpoint, request, user)
+        answer = None
         try:
             stub = channel.stub("unary_unary", method, request, reply)
-            return await self.runtime.call(stub, request, timeout=retry.limit(), metadata=metadata)
+            answer = await self.runtime.call(stub, request, timeout=retry.limit(), metadata=metadata)
+            return answer
         except grpc.RpcError as error:
             failure = self.failure(error, endpoint, channel)
             # A node that lacks the method gives no advice.
@@ -368,6 +377,7 @@ class Cluster:
                 self.endpoints.fail_over(endpoint)
             raise
         finally:
+            self.endpoints.stalls.record(endpoint.address, method, start, now(), is_served=answer is not None)
             await self.endpoints.release(channel, user)
 
 

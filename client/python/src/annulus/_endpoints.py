@@ -11,7 +11,8 @@ import threading
 
 from ._channel import Channel, Tls
 from ._errors import Closed
-from ._runtime import Runtime
+from ._runtime import Runtime, now
+from ._stalls import Stalls
 
 OPTIONS = [
     # Nodes of the first two releases ignore the limit that a multi-get asks for.
@@ -30,6 +31,8 @@ OPTIONS = [
 # gRPC buffers a whole flow-control window for each unread watch, and by default grows it to tens of MiB. A fixed window
 # would slow down other calls on a distant link, so watches have their own channels, which connect on first use.
 _WATCH_OPTIONS = [*OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 20)]
+# For this long after a failure, an endpoint does not stand in for a slow one.
+_DISTRUST_S = 30.0
 
 
 class Endpoint:
@@ -41,6 +44,7 @@ class Endpoint:
         """The time and result of the last `Cluster.is_cut_off`."""
         self.last_failure = 0
         """The number of its last failure among those of all endpoints, or 0."""
+        self.failed_at = -math.inf
 
 
 class Endpoints:
@@ -50,6 +54,7 @@ class Endpoints:
         self.active = self.given
         """The endpoints that take turns, which always include `current`."""
         self.current = self.given[0]
+        self.stalls = Stalls()
         self._failures = itertools.count(1)
         self._runtime = runtime
         self._tls = tls
@@ -67,9 +72,24 @@ class Endpoints:
         """The active endpoints, starting with those that have gone longest without a failure."""
         return sorted(self.active, key=lambda it: it.last_failure)
 
+    def choose(self) -> Endpoint:
+        """The endpoint of the next attempt: the current one, or another while that is slow."""
+        chosen, time = self.current, now()
+        if self.stalls.is_suspect(chosen.address, time):
+            for other in self.in_turn():
+                if time > other.failed_at + _DISTRUST_S and self.stalls.is_slower(chosen.address, other.address, time):
+                    chosen = other
+        return chosen
+
+    def should_bypass(self, replica: str) -> bool:
+        """Whether the address `replica` is so slow that its reads should go to an endpoint."""
+        time = now()
+        return self.stalls.is_suspect(replica, time) and self.stalls.is_slower(replica, self.choose().address, time)
+
     def fail_over(self, failed: Endpoint) -> None:
         with self._mutex:
             failed.last_failure = next(self._failures)
+            failed.failed_at = now()
             if self.current is failed:
                 self.current = self.in_turn()[0]
 

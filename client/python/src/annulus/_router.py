@@ -115,6 +115,19 @@ class Router:
             if os.getpid() == self._process:
                 await channel.close()
 
+    def leader_moved(self, shard: int, old: int, receipt: pb.Receipt) -> None:
+        """Reroutes the whole group of `shard`, so that its other shards do not wait for a slow former leader."""
+        routes = self.table.shards
+        if self.leaders[shard] == receipt.node or len(routes) != len(self.leaders):
+            return
+        # If the shard itself has moved, its former group has kept its leader.
+        if (receipt.shard, receipt.epoch) != (routes[shard].id, routes[shard].epoch):
+            return
+        group = routes[shard].group
+        for other, route in enumerate(routes):
+            if route.group == group and self.leaders[other] == old:
+                self.leaders[other] = receipt.node
+
     def replicas(self) -> list[int]:
         """The routes of reads that need no leader. They expire, so that reads return to the endpoint's replicas."""
         if now() > self._replicas_until:
