@@ -39,7 +39,8 @@ usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--
   --seconds S   simulated seconds under faults (default 24); omits the phases with a lasting fault and tight disks
   --lasting FAULT
                 run only the phase that keeps one fault in place for 60 s: link, one-way-link, closed-port,
-                dead-node, paused-node, hung-disk, full-disk, or any for the seed's own choice
+                dead-node, paused-node, hung-disk, full-disk, starved-node, delayed-link, lossy-link,
+                slow-reads, hung-reads, or any for the seed's own choice
   --ignore-broken-links
                 keep leaders on nodes with broken links in that phase, so that it fails under network faults
   --tight-disks run only the phase with small, unequal disks, which always starts with three replicas per group
@@ -214,7 +215,7 @@ fn run_seeds(args: &Args) -> ExitCode {
         if args.has_random_faults {
             print!(", {}", coverage(&counts));
         }
-        if args.has_lasting_fault && failed == 0 {
+        if !longest_outage.is_zero() && failed == 0 {
             print!(", calls resumed within {} ms of a lasting fault", longest_outage.as_millis());
         }
         if args.has_tight_disks {

@@ -7,6 +7,7 @@
 //! A bad block makes the reads in its hole fail. Once a read, the scrubber or a compaction has found it, the next start
 //! mends it: every key in the hole returns to its previous value, or disappears if it had none (E7).
 
+mod cold_reads;
 mod holes;
 
 use std::collections::BTreeMap;
@@ -15,16 +16,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::{
-    Batch, Change, Damage, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, Rows, View,
-    key,
+    Batch, Change, Damage, Engine, EngineError, EngineStats, LookupTimes, MemoryEngine, Reader,
+    Row, Rows, View, key,
 };
 use annulus_harness::workloads::{append, lease};
 use annulus_runtime::Random;
 use annulus_simulated::SimDisk;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+pub(crate) use self::cold_reads::COLD_PREFIX;
+use self::cold_reads::ColdReads;
 use self::holes::{Checked, Holes};
 use crate::Bug;
 
@@ -39,6 +42,7 @@ struct State {
     /// The value that each durable row had before it was last overwritten or deleted, as in an older table.
     older: BTreeMap<Bytes, Bytes>,
     holes: Holes,
+    cold_reads: ColdReads,
     /// Whether a compaction has met a hole or the disk has run out, which fails all writes of the current process.
     has_failed: bool,
     /// Batches applied since the last sync, in order.
@@ -92,6 +96,10 @@ impl EngineDisk {
     /// Fails all further syncs of the current process. The result is notified when one has failed.
     pub(crate) fn fail_syncs(&self) -> Arc<Notify> {
         Arc::clone(self.state.lock().failing_syncs.insert(Arc::default()))
+    }
+
+    pub(crate) fn cold_reads(&self) -> MappedMutexGuard<'_, ColdReads> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.cold_reads)
     }
 
     pub(crate) fn holes(&self) -> Holes {
@@ -248,6 +256,7 @@ impl Engine for EngineHandle {
         max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
         self.holes.check_keys(always).and_then(|()| self.holes.check_keys(keys))?;
+        self.state.lock().cold_reads.record(keys);
         self.rows.get_within(always, keys, max_bytes)
     }
 
@@ -322,6 +331,10 @@ impl Engine for EngineHandle {
     fn scrub(&self, _position: u64) -> Option<u64> {
         self.holes.find_all();
         None
+    }
+
+    fn sample_lookups(&self) -> LookupTimes {
+        self.state.lock().cold_reads.sample()
     }
 
     fn stats(&self) -> EngineStats {

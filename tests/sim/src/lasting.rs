@@ -8,9 +8,13 @@
 //!   that check, and neither end of a broken link may. A node with a closed peer port forwards calls in either case.
 //! - Under a network fault, no replica moves. After 15 s no leader changes, and no other replica calls itself leader.
 //! - Under any other fault, no node counts a broken link.
+//!
+//! The faults that only slow a node down have other invariants, which `slow` describes.
 
+mod caller;
 mod fault;
 mod probe;
+mod slow;
 #[cfg(test)]
 mod tests;
 
@@ -81,6 +85,8 @@ pub(crate) struct Report {
     fault: LastingFault,
     /// The time until puts to all groups succeeded again at all nodes. `None` if that took more than [`PROMISE`].
     pub(crate) resumed_after: Option<Duration>,
+    /// Takes the place of `resumed_after` under a slow fault.
+    comparison: Option<slow::Comparison>,
     /// Empty if the phase passed.
     pub(crate) violations: Vec<Violation>,
 }
@@ -94,6 +100,9 @@ impl fmt::Display for Report {
             "seed {}: {verdict}, {nodes} nodes, lasting {}, ",
             self.options.seed, self.fault
         )?;
+        if let Some(comparison) = &self.comparison {
+            return write!(f, "{comparison}");
+        }
         match self.resumed_after {
             Some(time) => write!(f, "calls resumed after {} ms", time.as_millis()),
             None => f.write_str("calls did not resume in time"),
@@ -106,12 +115,13 @@ pub(crate) fn run(options: Options) -> Result<Report> {
     run_on_thread(options.seed, move || async move {
         let world = World::new(options.seed, Trace::new(options.prints), |random| {
             let drawn = Plan::draw(random, options.size(), Growth::Off, Duration::ZERO);
-            Plan {
+            let plan = Plan {
                 latency_ms: drawn.latency_ms,
                 machines: drawn.machines,
                 ignores_broken_links: options.ignores_broken_links,
                 ..quiet_plan(options.size())
-            }
+            };
+            if options.kind.is_slow() { slow::adapt(plan) } else { plan }
         });
         world.trace.line("plan", &world.plan);
         let report = Box::pin(simulate(&world, options)).await;
@@ -130,6 +140,9 @@ fn quiet_plan(size: Size) -> Plan {
 
 async fn simulate(world: &Arc<World>, options: Options) -> Result<Report> {
     ensure!(Box::pin(world.bootstrap()).await, "the cluster did not start");
+    if options.kind.is_slow() {
+        return Box::pin(slow::simulate(world, options)).await;
+    }
     let mut probes = Box::pin(prepare(world)).await.context("before the fault")?;
     // The fault must not always meet the same phase of the nodes' timers.
     sleep(Duration::from_millis(world.random.below(1_000))).await;
@@ -165,13 +178,18 @@ async fn simulate(world: &Arc<World>, options: Options) -> Result<Report> {
         record(STABILITY_RULE, Box::pin(stability).await)
     },);
     let violations = world.seen.lock().violations.clone();
-    Ok(Report { options, fault, resumed_after, violations })
+    Ok(Report { options, fault, resumed_after, comparison: None, violations })
+}
+
+async fn await_rest(world: &World) -> Result<()> {
+    let is_at_rest = || are_leaders_at_home(world) && idle::pending_work(world).is_none();
+    ensure!(world.wait_until(directed::TIMEOUT, is_at_rest).await, "the cluster stays busy");
+    Ok(())
 }
 
 /// Waits until the new cluster is at rest, and connects a probe to each node.
 async fn prepare(world: &World) -> Result<Vec<Probe>> {
-    let is_at_rest = || are_leaders_at_home(world) && idle::pending_work(world).is_none();
-    ensure!(world.wait_until(directed::TIMEOUT, is_at_rest).await, "the cluster stays busy");
+    await_rest(world).await?;
     let change = v1::SettingsChange { down_after_ms: Some(DOWN_AFTER_MS), ..Default::default() };
     let client = Box::pin(find_cluster(world)).await;
     Box::pin(client.admin().change_settings(change, false)).await?;

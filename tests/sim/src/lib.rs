@@ -43,7 +43,8 @@
 //! - No seed removes a node, changes a weight, or loses a majority permanently. Recovery, splits of large groups and
 //!   the replacement of a dead node are tested only without random faults.
 //! - A full disk fails writes to the log and to other files, but to the engine only in `tight_disks`.
-//! - A hung disk stalls only the log.
+//! - A hung disk stalls only the log. Slow and hung reads hold up only their caller, and no task of the node.
+//! - Computing takes no time. A starved node sends and receives in bursts, whatever its load.
 //! - Under other faults, no group has corrupt replicas on two nodes. Only holes in data hit several nodes in one run.
 //!   Snapshot files are never corrupted. A cluster that splits loses a whole engine without its log only in a merge.
 //! - Scans read pages far below the size limit. Counts and range deletes are not run.

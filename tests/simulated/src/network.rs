@@ -10,12 +10,14 @@
 //! - A *blocked* address is a firewall rule. It affects only the connections that one host dials to that address, and
 //!   either holds them like a cut path, or resets and refuses them.
 //! - A *delayed* path delivers data and connection attempts late, in one direction.
+//! - A *lossy* path delivers a lost message after a retransmission timeout, which holds up the rest of its stream.
+//! - A *throttled* host sends and receives only in bursts, like a process under a CPU limit.
 //! - The streams and listeners of a *killed* process fail immediately. Its peers receive a reset once the path allows
 //!   it.
 //! - A connection is refused if nothing listens on the address.
 //! - Dropping a stream with unread bytes resets the other end.
 //!
-//! Not simulated: packet loss and reordering (TCP hides them), bandwidth, ACKs (a one-way partition does not affect the
+//! Not simulated: fast retransmission, congestion control, bandwidth, ACKs (a one-way partition does not affect the
 //! other direction's window), and DNS.
 //!
 //! This module spawns no tasks, and never wakes a waker while holding the lock.
@@ -34,11 +36,13 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::delays::{Delays, Throttle};
 use self::link::{Link, PathState, Side};
 use self::stream::SimStream;
 use annulus_runtime::network::{Listener, Network, Stream};
 use annulus_runtime::random::Random;
 
+mod delays;
 mod link;
 mod stream;
 #[cfg(test)]
@@ -81,8 +85,7 @@ struct World {
     cuts: BTreeMap<(IpAddr, IpAddr), Instant>,
     /// Firewall rules by caller and dialled address, each with its effect and its start.
     blocks: BTreeMap<(IpAddr, SocketAddr), (Cut, Instant)>,
-    /// The extra latency of `(from, to)` paths.
-    delays: BTreeMap<(IpAddr, IpAddr), Duration>,
+    delays: Delays,
     listeners: BTreeMap<SocketAddr, Backlog>,
     links: BTreeMap<u64, Link>,
     /// Connection attempts that wait for a partition to heal.
@@ -115,6 +118,10 @@ impl Latency {
         self.spread_us = micros(latency.end()).saturating_sub(self.shortest_us);
     }
 
+    fn draw_with(&self, delays: &Delays, from: IpAddr, to: IpAddr) -> Duration {
+        delays.add_to(self.draw(), from, to, &self.random)
+    }
+
     fn draw(&self) -> Duration {
         let extra = self.random.below(self.spread_us.saturating_add(1));
         Duration::from_micros(self.shortest_us.saturating_add(extra))
@@ -134,7 +141,7 @@ impl SimWorld {
             next_ports: BTreeMap::new(),
             cuts: BTreeMap::new(),
             blocks: BTreeMap::new(),
-            delays: BTreeMap::new(),
+            delays: Delays::default(),
             listeners: BTreeMap::new(),
             links: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -156,7 +163,18 @@ impl SimWorld {
 
     /// Adds `delay` to the latency of messages that `from` sends to `to` from now on.
     pub fn set_delay(&self, from: IpAddr, to: IpAddr, delay: Duration) {
-        self.with(|world, _| world.delays.insert((from, to), delay));
+        self.with(|world, _| world.delays.fixed.insert((from, to), delay));
+    }
+
+    /// Loses this share of the packets that `from` sends to `to` from now on. Each message is one packet.
+    pub fn set_loss(&self, from: IpAddr, to: IpAddr, percent: u64) {
+        self.with(|world, _| world.delays.loss_percent.insert((from, to), percent));
+    }
+
+    /// Lets `host` send and receive only for `runs_for` at the start of each `period`, of which the first begins now.
+    pub fn throttle(&self, host: IpAddr, runs_for: Duration, period: Duration) {
+        let throttle = Throttle { since: Instant::now(), runs_for, period };
+        self.with(|world, _| world.delays.throttles.insert(host, throttle));
     }
 
     /// Partitions two hosts in both directions. A host can always reach itself.
@@ -191,10 +209,10 @@ impl SimWorld {
         });
     }
 
-    /// Ends all partitions, blocks and delays.
+    /// Ends all partitions, blocks, delays, losses and throttles.
     pub fn heal_all(&self) {
         self.with(|world, wakers| {
-            world.delays.clear();
+            world.delays = Delays::default();
             world.unblock_all(wakers);
             let cuts: Vec<_> = world.cuts.keys().copied().collect();
             for (from, to) in cuts {
@@ -248,10 +266,6 @@ impl World {
                 return port;
             }
         }
-    }
-
-    fn delay(&self, from: IpAddr, to: IpAddr) -> Duration {
-        self.delays.get(&(from, to)).copied().unwrap_or_default()
     }
 
     fn path(&self, from: IpAddr, to: IpAddr) -> PathState {
@@ -423,7 +437,7 @@ impl SimNetwork {
     async fn travel(&self, from: IpAddr, to: IpAddr, target: SocketAddr) -> io::Result<()> {
         let (flight, id) = self
             .world
-            .with(|world, _| (world.latency.draw() + world.delay(from, to), world.next_id()));
+            .with(|world, _| (world.latency.draw_with(&world.delays, from, to), world.next_id()));
         tokio::time::sleep(flight).await;
         let wait = Wait { world: &self.world, id };
         poll_fn(|cx| {

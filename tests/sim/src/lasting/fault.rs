@@ -9,15 +9,27 @@ use annulus_simulated::Cut;
 use annulus_types::NodeId;
 
 use crate::plan::Fault;
-use crate::routes::{CLIENT_PORT, PEER_PORT, host_of};
+use crate::routes::{CLIENT_PORT, PEER_PORT, client_host, host_of};
 use crate::world::World;
 use crate::{faults, idle};
 
 /// The free space of a full disk. Without any, the node exits at a write. With a little, it rejects entries (N4).
 const FREE_BYTES: [u64; 2] = [0, 8 << 20];
+/// A starved node runs for this long in each period of its CPU limit, which is also the period of the pings.
+const CPU_QUOTA: Duration = Duration::from_millis(15);
+const CPU_PERIOD: Duration = Duration::from_millis(100);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
+const LOSS_PERCENT: u64 = 20;
+const SLOW_READ: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
+    StarvedNode,
+    /// All messages to and from one node are late.
+    DelayedLink,
+    /// One node loses some of the packets that it sends.
+    LossyLink,
+    SlowReads,
     /// Two nodes cannot dial each other.
     Link,
     /// One node cannot dial another, which can still dial it.
@@ -28,10 +40,15 @@ pub(crate) enum Kind {
     PausedNode,
     HungDisk,
     FullDisk,
+    HungReads,
 }
 
 impl Kind {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 12] = [
+        Self::StarvedNode,
+        Self::DelayedLink,
+        Self::LossyLink,
+        Self::SlowReads,
         Self::Link,
         Self::OneWayLink,
         Self::ClosedPort,
@@ -39,9 +56,11 @@ impl Kind {
         Self::PausedNode,
         Self::HungDisk,
         Self::FullDisk,
+        Self::HungReads,
     ];
 
-    /// Seven consecutive seeds cover every kind, and 35 cover each with every number of nodes.
+    /// Twelve consecutive seeds cover every kind, and 60 cover each with every number of nodes. CI runs the seeds from
+    /// 100 to 106, which cover the kinds that are not slow.
     pub(crate) fn of_seed(seed: u64) -> Self {
         Self::ALL[(seed % Self::ALL.len() as u64) as usize]
     }
@@ -53,6 +72,10 @@ impl Kind {
     /// The value of `--lasting`.
     pub(super) fn name(self) -> &'static str {
         match self {
+            Self::StarvedNode => "starved-node",
+            Self::DelayedLink => "delayed-link",
+            Self::LossyLink => "lossy-link",
+            Self::SlowReads => "slow-reads",
             Self::Link => "link",
             Self::OneWayLink => "one-way-link",
             Self::ClosedPort => "closed-port",
@@ -60,7 +83,20 @@ impl Kind {
             Self::PausedNode => "paused-node",
             Self::HungDisk => "hung-disk",
             Self::FullDisk => "full-disk",
+            Self::HungReads => "hung-reads",
         }
+    }
+
+    /// Whether the fault is judged by the speed of calls.
+    pub(super) fn is_slow(self) -> bool {
+        matches!(
+            self,
+            Self::StarvedNode
+                | Self::DelayedLink
+                | Self::LossyLink
+                | Self::SlowReads
+                | Self::HungReads
+        )
     }
 
     pub(super) fn is_network_fault(self) -> bool {
@@ -71,7 +107,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastingFault {
     pub(super) kind: Kind,
-    node: NodeId,
+    pub(super) node: NodeId,
     /// The other end of a link. It is the one that cannot dial if only one direction is broken.
     peer: NodeId,
     /// Whether a network fault drops packets or refuses connections.
@@ -99,7 +135,20 @@ impl LastingFault {
         let Self { kind, node, peer, how, free_bytes } = self;
         let for_ms = span.as_millis() as u64;
         world.trace.line("lasting fault", self);
+        let host = host_of(node);
+        let hosts = world.node_ids().into_iter().map(host_of).chain([client_host()]);
+        let others = hosts.filter(|other| *other != host);
         match kind {
+            Kind::StarvedNode => world.net.throttle(host, CPU_QUOTA, CPU_PERIOD),
+            Kind::DelayedLink => {
+                for other in others {
+                    world.net.set_delay(host, other, ONE_WAY_DELAY);
+                    world.net.set_delay(other, host, ONE_WAY_DELAY);
+                }
+            }
+            Kind::LossyLink => others.for_each(|to| world.net.set_loss(host, to, LOSS_PERCENT)),
+            Kind::SlowReads => world.machine(node).engine.cold_reads().time = SLOW_READ,
+            Kind::HungReads => world.machine(node).engine.cold_reads().time = Duration::MAX,
             Kind::Link => break_link(world, node, peer, how),
             Kind::OneWayLink => block_dialling(world, peer, node, how),
             Kind::ClosedPort => close_peer_port(world, node, how),
@@ -128,6 +177,11 @@ impl fmt::Display for LastingFault {
         let Self { kind, node, peer, how, free_bytes } = *self;
         let how = if how == Cut::Hold { "silent" } else { "refusing" };
         match kind {
+            Kind::StarvedNode => write!(f, "starvation of node {node}"),
+            Kind::DelayedLink => write!(f, "delayed link of node {node}"),
+            Kind::LossyLink => write!(f, "lossy link of node {node}"),
+            Kind::SlowReads => write!(f, "slow reads of node {node}"),
+            Kind::HungReads => write!(f, "hung reads of node {node}"),
             Kind::Link => write!(f, "broken link {peer} <-> {node} ({how})"),
             Kind::OneWayLink => write!(f, "broken link {peer} -> {node} ({how})"),
             Kind::ClosedPort => write!(f, "closed peer port of node {node} ({how})"),

@@ -76,8 +76,8 @@ impl AsyncWrite for SimStream {
         loop {
             let step = stream.world.with(|world, wakers| {
                 let path = world.path_of(stream.link, stream.remote, stream.local);
-                let delay = world.delay(stream.local, stream.remote);
-                let latency = || world.latency.draw() + delay;
+                let latency =
+                    || world.latency.draw_with(&world.delays, stream.local, stream.remote);
                 match world.links.get_mut(&stream.link) {
                     Some(link) => link.write(stream.side, &path, latency, data, cx, wakers),
                     None => Step::Done(Err(ended())),
@@ -98,8 +98,8 @@ impl AsyncWrite for SimStream {
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.get_mut();
         stream.world.with(|world, wakers| {
-            let due =
-                Instant::now() + world.latency.draw() + world.delay(stream.local, stream.remote);
+            let due = Instant::now()
+                + world.latency.draw_with(&world.delays, stream.local, stream.remote);
             if let Some(link) = world.links.get_mut(&stream.link) {
                 link.finish(stream.side, due, wakers);
             }

@@ -49,6 +49,13 @@ async fn read_byte(stream: &mut Stream) -> io::Result<u8> {
     stream.read_u8().await
 }
 
+async fn time_byte(from: &mut Stream, to: &mut Stream) -> Duration {
+    let start = Instant::now();
+    from.write_all(&[1]).await.expect("stream is open");
+    read_byte(to).await.expect("read byte");
+    start.elapsed()
+}
+
 #[tokio::test(start_paused = true)]
 async fn bytes_arrive_in_order_with_latency() {
     let world = world(1);
@@ -87,6 +94,35 @@ async fn delay_affects_one_direction_and_keeps_the_order() {
     near.write_all(&[4]).await.expect("stream is open");
     assert_eq!(read_byte(&mut far).await.expect("read byte"), 4);
     assert!(start.elapsed() < ms(820), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_messages_arrive_after_doubling_timeouts() {
+    let world = world(1);
+    world.set_latency(ms(1)..=ms(1));
+    let (mut near, mut far) = pair(&world).await;
+    world.set_loss(host(1), host(2), 20);
+    let mut times = Vec::new();
+    for _ in 0..1_000 {
+        times.push(time_byte(&mut near, &mut far).await);
+    }
+    times.retain(|time| *time > ms(1));
+    assert!((150..250).contains(&times.len()), "{} were lost", times.len());
+    times.sort();
+    times.dedup();
+    assert_eq!(times, [201, 601, 1_401].map(ms));
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_host_sends_and_receives_only_in_its_bursts() {
+    let world = world(1);
+    world.set_latency(ms(10)..=ms(10));
+    let (mut near, mut far) = pair(&world).await;
+    world.throttle(host(2), ms(15), ms(100));
+    assert_eq!(time_byte(&mut near, &mut far).await, ms(10));
+    assert_eq!(time_byte(&mut near, &mut far).await, ms(90));
+    advance(ms(50)).await;
+    assert_eq!(time_byte(&mut far, &mut near).await, ms(60));
 }
 
 #[tokio::test(start_paused = true)]
