@@ -36,6 +36,8 @@ pub struct Speeds {
     /// The figures that this node reports about itself.
     pub(crate) own: v1::SpeedReport,
     lookup_us: u64,
+    /// The means of the last two seconds that had lookups.
+    last_means_us: (u64, u64),
     pending_s: u64,
     recent: VecDeque<Speed>,
 }
@@ -54,9 +56,12 @@ impl Speeds {
     pub fn record_lookups(&mut self, mean_us: Option<u64>, pending_s: u64) {
         self.pending_s = pending_s;
         self.lookup_us = mean_us.unwrap_or(0).max(pending_s * 1_000_000);
-        if mean_us.is_some() || pending_s > 0 {
-            self.own.lookup_us = self.lookup_us;
+        if let Some(mean_us) = mean_us {
+            self.last_means_us = (self.last_means_us.1, mean_us);
         }
+        // An outlier that stayed in the report would hide a slow peer.
+        let (earlier_us, later_us) = self.last_means_us;
+        self.own.lookup_us = earlier_us.min(later_us).max(pending_s * 1_000_000);
     }
 
     /// The time of a lookup in the last second.
@@ -128,9 +133,10 @@ mod tests {
     }
 
     #[test]
-    fn second_without_lookups_is_fast_only_for_the_node_itself() {
+    fn node_without_lookups_counts_as_fast_and_reports_its_last_usual_figure() {
         let mut speeds = Speeds::default();
         speeds.record_lookups(Some(70), 0);
+        speeds.record_lookups(Some(9_000), 3);
         speeds.record_lookups(None, 0);
         assert_eq!((speeds.lookup_us(), speeds.own.lookup_us), (0, 70));
     }

@@ -49,6 +49,13 @@ pub struct ReplicaObservation {
     pub leads_since_ms: Option<u64>,
 }
 
+/// What `slow_marks` has decided about a node that asks not to lead.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SlowMark {
+    Honoured(v1::SlowCause),
+    Ignored { at_least_until_ms: u64 },
+}
+
 #[derive(Clone, Debug, Default)]
 struct NodeObservation {
     incarnation: u64,
@@ -65,8 +72,7 @@ struct NodeObservation {
     requires_tls: bool,
     /// The node's recent log sync latency, if it has synced.
     sync_us: Option<u64>,
-    /// The cause for which leaders leave the node, as decided by `slow_marks`.
-    slow_cause: Option<v1::SlowCause>,
+    slow_mark: Option<SlowMark>,
     space: Option<v1::NodeSpace>,
     /// The zone with which the node was started, which may differ from the one in its record.
     zone: String,
@@ -265,11 +271,18 @@ impl ObservedState {
     }
 
     pub(crate) fn slow_cause(&self, node: u32) -> Option<v1::SlowCause> {
-        self.nodes.get(&node)?.slow_cause
+        match self.slow_mark(node)? {
+            SlowMark::Honoured(cause) => Some(cause),
+            SlowMark::Ignored { .. } => None,
+        }
     }
 
-    pub(crate) fn set_slow_cause(&mut self, node: u32, cause: Option<v1::SlowCause>) {
-        self.nodes.entry(node).and_modify(|latest| latest.slow_cause = cause);
+    pub(crate) fn slow_mark(&self, node: u32) -> Option<SlowMark> {
+        self.nodes.get(&node)?.slow_mark
+    }
+
+    pub(crate) fn set_slow_mark(&mut self, node: u32, mark: Option<SlowMark>) {
+        self.nodes.entry(node).and_modify(|latest| latest.slow_mark = mark);
     }
 
     /// The disk space in the node's last heartbeat, if that had any.

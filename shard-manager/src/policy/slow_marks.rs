@@ -12,9 +12,14 @@
 use annulus_proto::v1::{self, SlowCause};
 
 use crate::policy::executor::Now;
-use crate::policy::observed::{ObservedState, REPORT_TTL_MS};
+use crate::policy::observed::{ObservedState, REPORT_TTL_MS, SlowMark};
 use crate::policy::shares::{Owners, min_rate};
 use crate::stored::state::{StateExt, is_up, members_on};
+
+/// A node counts as overloaded for this long, which bridges dips in the load and gaps in its measurements.
+const OVERLOAD_MS: u64 = 10_000;
+/// With leader zones, a new mark waits this long for those of the zone's other nodes.
+const ZONE_WAIT_MS: u64 = 4_000;
 
 /// Judges the mark in a heartbeat that `observed` has recorded.
 pub(crate) fn record(
@@ -24,21 +29,35 @@ pub(crate) fn record(
     now: Now,
 ) {
     let node = request.info.as_ref().map_or(0, |info| info.id);
+    let mark = request.has_slow_disk.then(|| judge(state, observed, request, node, now));
+    observed.set_slow_mark(node, mark);
+}
+
+fn judge(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    request: &v1::HeartbeatRequest,
+    node: u32,
+    now: Now,
+) -> SlowMark {
     let cause = request.slow_cause();
-    let is_honoured = if !request.has_slow_disk {
-        false
-    } else if observed.is_slow(node) || !matches!(cause, SlowCause::Replies | SlowCause::Reads) {
-        true
-    } else if request.groups.iter().all(|it| it.group == 0 || it.role() != v1::Role::Leader) {
+    if observed.is_slow(node) || !matches!(cause, SlowCause::Replies | SlowCause::Reads) {
+        return SlowMark::Honoured(cause);
+    }
+    let leads = request.groups.iter().any(|it| it.group != 0 && it.role() == v1::Role::Leader);
+    let at_least_until_ms = match observed.slow_mark(node) {
         // An earlier leader of the manager may have relieved the node.
-        is_in_minority(state, observed, node)
-    } else {
-        // A new leader of the manager first learns of those nodes, and of the load.
-        now.mono_ms >= observed.since_ms + REPORT_TTL_MS
-            && is_in_minority(state, observed, node)
-            && !is_overloaded(state, observed, node, now)
+        None if !leads => now.mono_ms,
+        _ if is_overloaded(state, observed, node, now) => now.mono_ms + OVERLOAD_MS,
+        Some(SlowMark::Ignored { at_least_until_ms }) => at_least_until_ms,
+        _ if !state.leader_zones.is_empty() => now.mono_ms + ZONE_WAIT_MS,
+        // A new leader of the manager first learns of the relieved nodes, and of the load.
+        _ => observed.since_ms + REPORT_TTL_MS,
     };
-    observed.set_slow_cause(node, is_honoured.then_some(cause));
+    if now.mono_ms >= at_least_until_ms && is_in_minority(state, observed, node) {
+        return SlowMark::Honoured(cause);
+    }
+    SlowMark::Ignored { at_least_until_ms }
 }
 
 /// Whether the node would be the only slow voter of each of its groups, or one of a minority.
@@ -52,10 +71,14 @@ fn is_in_minority(state: &v1::ManagerState, observed: &ObservedState, node: u32)
     })
 }
 
-/// Whether the node is busy, and far busier than its peers. With leader zones, those lead nothing.
+/// Whether the node is busy, and is either far above its share or no slower than most nodes that should lead.
+///
+/// The latter happens with leader zones, where a node can compare itself only with peers that lead nothing.
 fn is_overloaded(state: &v1::ManagerState, observed: &ObservedState, node: u32, now: Now) -> bool {
     let Some(measured) = observed.meter.measurements(now.mono_ms) else { return false };
     let portions = Owners::leaders(state, now.group_ms).divide(&measured.rates);
     let Some(own) = portions.iter().find(|portion| portion.node == node) else { return false };
-    own.amount > min_rate(state) && (own.is_above() || !state.leader_zones.is_empty())
+    let marked =
+        portions.iter().filter(|it| it.node == node || observed.slow_mark(it.node).is_some());
+    own.amount > min_rate(state) && (own.is_above() || 2 * marked.count() > portions.len())
 }

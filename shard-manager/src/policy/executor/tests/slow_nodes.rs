@@ -103,11 +103,11 @@ fn late_replies_move_leaders_only_off_the_first_of_three_voters_even_if_the_mana
     assert_eq!(note.what, "node 3 asks not to lead because it is slow");
 }
 
-/// Lets `seconds` pass while only the shards whose home is node 2 get requests.
-fn overload_node_2(world: &mut World, seconds: u64) {
+/// Lets `seconds` pass while only the shards with one of these homes get requests.
+fn load(world: &mut World, homes: &[u32], seconds: u64) {
     let mut led = v1::LedShards { interval_ms: 1_000, ..Default::default() };
     for (id, shard) in (0..).zip(&world.state.shards) {
-        let is_hot = world.state.group(shard.group).unwrap().home == 2;
+        let is_hot = homes.contains(&world.state.group(shard.group).unwrap().home);
         led.shards.push(id);
         led.bytes.push(0);
         led.requests.push(if is_hot { 5_000 } else { 0 });
@@ -128,7 +128,28 @@ fn overloaded_node_keeps_its_leaders_unless_it_hangs_and_load_does_not_bring_the
         (v1::SlowCause::Reads, false),
     ] {
         world.slow_cause = cause;
-        overload_node_2(&mut world, 10);
+        load(&mut world, &[2], 10);
+        // The measurements expire.
+        pass(&mut world, 8_000);
         assert_eq!(led_by(&world, 2).is_empty(), !leads, "{cause:?}");
+    }
+}
+
+#[test]
+fn busy_node_in_the_leader_zone_is_relieved_unless_the_whole_zone_is_slow() {
+    for (slow, leads) in [(vec![1], false), (vec![1, 2], true)] {
+        let mut world = World::new(3, 6);
+        for (node, zone) in world.state.nodes.iter_mut().zip(["a", "a", "b"]) {
+            node.info.as_mut().unwrap().zone = zone.to_owned();
+        }
+        world.state.leader_zones = vec!["a".to_owned()];
+        world.slow_cause = v1::SlowCause::Replies;
+        load(&mut world, &[1, 2, 3], 15);
+        for node in slow {
+            world.slow_disks.insert(node);
+            load(&mut world, &[1, 2, 3], 2);
+        }
+        load(&mut world, &[1, 2, 3], 20);
+        assert_eq!(led_by(&world, 1).is_empty(), !leads);
     }
 }
