@@ -78,16 +78,28 @@ def test_a_slow_endpoint_is_preferred_to_a_failed_one(cluster: Cluster, slow: Pr
 
 def test_scans_that_are_long_everywhere_are_not_stalled() -> None:
     stalls = Stalls()
-    stalls.record("b", "Kv/Scan", 0, 1, is_served=True)
+    for _ in range(8):
+        stalls.record("b", "Kv/Scan", 0, 1, is_served=True)
     stalls.record("b", "Kv/Get", 1, 1.001, is_served=True)
     for second in range(2, 30):
         stalls.record("a", "Kv/Scan", second, second + 1, is_served=True)
     assert not stalls.is_slower("a", "b", 30)
+    stalls.record("a", "Kv/Scan", 40, 41, is_served=True)
+    assert stalls.is_slower("a", "b", 41), "an old average must be measured again"
+
+
+def test_a_slow_connect_does_not_rule_out_an_address() -> None:
+    stalls = Stalls()
+    stalls.record("a", "Kv/Get", 0, 0.001, is_served=True)
+    stalls.record("b", "Kv/Get", 0, 0.15, is_served=True)
+    for second in range(1, 5):
+        stalls.record("a", "Kv/Get", second, second + 0.25, is_served=True)
+    assert stalls.is_slower("a", "b", 5)
 
 
 def test_a_pause_counts_once_and_sends_no_calls_to_another_region() -> None:
     stalls = Stalls()
-    for address, took in ("own", 0.001), ("near", 0.002), ("far", 0.08):
+    for address, took in [("own", 0.001), ("near", 0.002), ("far", 0.08)] * 8:
         stalls.record(address, "Kv/Get", 0, took, is_served=True)
     for _ in range(100):
         stalls.record("own", "Kv/Get", 1, 2, is_served=True)

@@ -20,12 +20,16 @@ _ALLOWANCE_S = 0.2
 _HALF_LIFE_S = 10.0
 # The allowance grows by the time that this many reads would lose on the way to a more distant address.
 _DIVERTED_READS = 100
+# An address that looks bad gets no reads to correct that, so its figures count only if they are settled and recent.
+_SETTLED_READS = 8
+_RECENT_S = 30.0
 
 
 @dataclass
 class _History:
     served: dict[str, tuple[float, float]] = field(default_factory=dict)
     """For each method, when a read was last served, and the moving average of such reads."""
+    served_reads: int = 0
     fastest_s: float = math.inf
     """The fastest served read, which stands for the distance."""
     stalled_s: float = 0.0
@@ -47,12 +51,16 @@ class Stalls:
         if method not in _MEASURED:
             return
         history, took = self._history(address), end - start
-        if took >= _MIN_STALL_S and took > _FACTOR * self._mean_elsewhere(history, method):
+        if took >= _MIN_STALL_S and took > _FACTOR * self._mean_elsewhere(history, method, end):
             # A pause counts once, however many reads have waited for it.
             history.stalled_s = history.stalled_at(end) + end - max(start, history.stall_ended_at)
             history.stall_ended_at = end
         if is_served:
             _, mean = history.served.get(method, (end, took))
+            # The first reads also wait for the connection.
+            if history.served_reads < _SETTLED_READS:
+                mean = took
+            history.served_reads += 1
             history.served[method] = end, (7 * mean + took) / 8
             history.fastest_s = min(history.fastest_s, took)
 
@@ -62,14 +70,17 @@ class Stalls:
 
     def is_slower(self, address: str, than: str, time: float) -> bool:
         own, other = self._history(address), self._history(than)
-        farther = other.fastest_s - own.fastest_s if own.served and other.served else 0
+        farther = other.fastest_s - own.fastest_s if other.served_reads >= _SETTLED_READS else 0
         return own.stalled_at(time) - _ALLOWANCE_S > max(_FACTOR * other.stalled_at(time), _DIVERTED_READS * farther)
 
     def _history(self, address: str) -> _History:
         return self._histories.get(address) or self._histories.setdefault(address, _History())
 
-    def _mean_elsewhere(self, own: _History, method: str) -> float:
+    def _mean_elsewhere(self, own: _History, method: str, time: float) -> float:
         """The newest average of another address. It is 0 if there is none, so that one gets tried."""
-        others = [history for history in self._histories.copy().values() if history is not own]
-        _, mean = max((history.served[method] for history in others if method in history.served), default=(0, 0.0))
+        newest = time - _RECENT_S, 0.0
+        for history in self._histories.copy().values():
+            if history is not own and history.served_reads >= _SETTLED_READS:
+                newest = max(newest, history.served.get(method, newest))
+        _, mean = newest
         return mean
