@@ -1,5 +1,6 @@
 /* An LD_PRELOAD library that injects disk faults into a node. It keeps an undo log of unsynced writes, so that the
- * harness can simulate a power cut. Marker files make engine writes hang or fail, or make all writes hang.
+ * harness can simulate a power cut. Marker files make engine writes hang or fail, or make all writes hang. Others
+ * make syncs slow, or engine reads slow or hung.
  *
  * Each file under DISK_DIR has an undo log in DISK_UNSYNCED, named after its inode, which holds the bytes that writes
  * have replaced. A sync clears the undo log. Creating, renaming and removing a file count as immediately durable.
@@ -22,6 +23,8 @@
 #include <unistd.h>
 
 #define MAX_FILES 65536
+#define SLOW_READ_US 200000
+#define SLOW_SYNC_US 500000
 
 /* A tracked file. Never freed, because a short-lived process touches few inodes. */
 struct written {
@@ -58,6 +61,11 @@ static int real_open(const char *path, int flags, mode_t mode) {
 
 static ssize_t real_pwrite(int fd, const void *data, size_t bytes, off64_t offset) {
     REAL("pwrite64", ssize_t (*)(int, const void *, size_t, off64_t));
+    return call(fd, data, bytes, offset);
+}
+
+static ssize_t real_pread(int fd, void *data, size_t bytes, off64_t offset) {
+    REAL("pread64", ssize_t (*)(int, void *, size_t, off64_t));
     return call(fd, data, bytes, offset);
 }
 
@@ -131,7 +139,7 @@ static void remember(struct written *file, int fd, uint64_t offset, uint64_t byt
         snprintf(path, sizeof path, "/proc/self/fd/%d", fd);
         int reading = real_open(path, O_RDONLY | O_CLOEXEC, 0);
         if (reading < 0) abort();
-        if (pread64(reading, all + sizeof record, record.bytes, (off64_t)offset) != (ssize_t)record.bytes) abort();
+        if (real_pread(reading, all + sizeof record, record.bytes, (off64_t)offset) != (ssize_t)record.bytes) abort();
         close(reading);
     }
     if (real_write(file->records, all, sizeof record + record.bytes) < 0) abort();
@@ -150,6 +158,24 @@ static int is_on(const char *fault) {
 static int is_faulty(const struct written *file) {
     while (is_on("stall") || (file->is_engine && is_on("hang"))) usleep(1000);
     return file->is_engine && is_on("fail");
+}
+
+/* Sleeps, and leaves a marker file as proof that the fault has taken effect. */
+static void delay(useconds_t time_us) {
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/delayed", getenv("DISK_UNSYNCED"));
+    close(real_open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600));
+    usleep(time_us);
+}
+
+/* Read faults affect only the engine files that this process has written. */
+ssize_t pread64(int fd, void *data, size_t bytes, off64_t offset) {
+    struct written *file = find(fd);
+    if (file && file->is_engine) {
+        if (is_on("slow-reads")) delay(SLOW_READ_US);
+        while (is_on("hung-reads")) delay(SLOW_READ_US);
+    }
+    return real_pread(fd, data, bytes, offset);
 }
 
 int open64(const char *path, int flags, ...) {
@@ -236,6 +262,7 @@ int ftruncate64(int fd, off64_t bytes) {
 static int synced(int fd, int (*sync)(int)) {
     struct written *file = find(fd);
     if (!file) return sync(fd);
+    if (is_on("slow-syncs")) delay(SLOW_SYNC_US);
     if (is_faulty(file)) {
         errno = EIO;
         return -1;

@@ -74,6 +74,12 @@ impl Owners {
         Ok(Scan { number, nodes })
     }
 
+    /// Returns the local ports of all sockets of `node`.
+    pub fn local_ports(&self, node: u16) -> io::Result<BTreeSet<u16>> {
+        let owned = self.scan()?.nodes.into_iter().filter(|(_, owner)| *owner == node);
+        Ok(owned.map(|((local, _), _)| local.port()).collect())
+    }
+
     /// Returns the nodes that have an established connection to `remote`.
     pub fn connected_to(&self, remote: SocketAddr) -> io::Result<Vec<u16>> {
         let table = std::fs::read_to_string("/proc/net/tcp")?;

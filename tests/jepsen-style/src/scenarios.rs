@@ -72,7 +72,8 @@ pub enum Scenario {
     Failover(failover::Options),
     /// Keep a network, node or disk fault in place; all calls must resume within 15 s
     ///
-    /// Checks direct and forwarded calls, lost writes, and the memory of a node with a hung disk.
+    /// Checks direct and forwarded calls, lost writes, and the memory of a node with a hung disk. Under a slow fault, it
+    /// compares the callers' rate and p99 with those after the slow node is killed.
     Lasting(lasting::Options),
     /// Kill two of three nodes; later writes must be rejected and never applied
     Minority(minority::Options),

@@ -3,7 +3,7 @@
 //! A small library preloaded into every node keeps an undo log of the bytes that each unsynced write replaced
 //! (`preload/disk.c` defines the format). The library is compiled at run time, so a C compiler is required.
 //!
-//! While a marker file exists, the library can also make engine writes hang or fail, or all writes hang.
+//! While a marker file exists, the library also injects a disk fault ([`Unsynced::set_fault`]).
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -70,7 +70,14 @@ impl Unsynced {
         Ok(())
     }
 
+    /// Whether `slow-syncs`, `slow-reads` or `hung-reads` has delayed any call.
+    #[must_use]
+    pub fn has_delayed(&self) -> bool {
+        self.dir.join("delayed").exists()
+    }
+
     /// Turns a fault on or off: `hang` blocks engine writes, `fail` fails engine writes, and `stall` blocks all writes.
+    /// `slow-syncs` adds 500 ms to each sync, `slow-reads` adds 200 ms to each engine read, and `hung-reads` blocks those.
     pub fn set_fault(&self, fault: &str, is_on: bool) -> Result<()> {
         let path = self.dir.join(fault);
         if is_on { write(&path, b"") } else { Ok(RealDisk.remove_file(&path)?) }

@@ -132,6 +132,12 @@ const TABLE: &[Check<&str>] = &[
     check("interop-upgrade_history", "PYTHON tests/interop/upgrade_history.py NEW --old OLD"),
     check("kills", "HARNESS kills --times 3"),
     check("lasting", "HARNESS lasting --program DYNAMIC").with("cc"),
+    check("lasting-slow-3", "HARNESS lasting --program DYNAMIC --nodes 3 \
+                             --faults starved-node,slow-network,packet-loss,slow-reads,hung-reads,slow-syncs")
+        .with("cc ip iptables unshare"),
+    check("lasting-slow-5", "HARNESS lasting --program DYNAMIC --nodes 5 \
+                             --faults starved-node,slow-network,packet-loss,slow-reads,hung-reads,slow-syncs")
+        .with("cc ip iptables unshare"),
     check("managerless", "HARNESS managerless --seconds 10"),
     check("merge-model", "env LARGE_SCOPES=1 cargo test --locked -p annulus-raft --test merge_model")
         .after(Build::Cargo("test --locked -p annulus-raft --test merge_model --no-run")),

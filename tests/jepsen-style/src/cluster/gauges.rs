@@ -51,6 +51,11 @@ impl Cluster {
         })
     }
 
+    /// The ports on which a node listens, and those from which it has dialed.
+    pub(crate) fn local_ports(&self, node: u16) -> Result<BTreeSet<u16>> {
+        self.owners.local_ports(node).context("reading /proc/net/tcp")
+    }
+
     /// The peak resident memory of a running node, in MiB, without the extra code of a debug build. Linux only.
     pub fn peak_mib(&self, node: u16) -> Result<u64> {
         Ok(self.gauges(node)?.peak_mib)

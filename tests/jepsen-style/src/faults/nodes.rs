@@ -1,5 +1,6 @@
 //! Faults of node processes, and the choice of their victims.
 
+use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use anyhow::{Context as _, Result};
 
 use super::status;
 use crate::cluster::Cluster;
-use crate::process::wait_for;
+use crate::process::{ticker, wait_for};
 
 /// A way to take a node out of service temporarily.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +42,18 @@ impl Outage {
             Self::Pause => cluster.resume(node)?,
         }
         Ok(result)
+    }
+}
+
+/// Lets a node run for only 10 ms in every 100 ms, the period of a container's CPU limit. Dropping the future may
+/// leave the node paused.
+pub async fn starve(cluster: &mut Cluster, node: u16) -> Result<Infallible> {
+    let mut periods = ticker(Duration::from_millis(100));
+    loop {
+        periods.tick().await;
+        cluster.resume(node)?;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        cluster.pause(node)?;
     }
 }
 

@@ -1,7 +1,8 @@
 //! Keeps one fault in place, and checks that the cluster serves despite it.
 //!
 //! Each fault gets a new cluster of three nodes and is never healed. It hits node 1, which leads a data group and the
-//! manager. One client routes directly, and one per node has its calls forwarded there (`calls`).
+//! manager. One client routes directly, and one per node has its calls forwarded there (`calls`). The faults
+//! that only slow the node down have their own callers and criteria (`slow_node`).
 //!
 //! # Pass criteria
 //!
@@ -12,7 +13,9 @@
 //! - In a further cluster, a node with a hung disk stays within its memory bound while more than that is written.
 
 mod calls;
+mod slow_node;
 
+use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
 
@@ -24,7 +27,7 @@ use tokio::time::Instant;
 use self::calls::{Caller, MAX_RESUME, Way};
 use super::setup::{Seed, Volume, on_cluster};
 use crate::cluster::{Cluster, Layout, READY};
-use crate::faults::{links, small_disk, status};
+use crate::faults::{links, packet_loss, small_disk, status};
 use crate::load::{Load, Spec};
 use crate::process::{WorkDir, ticker, wait_for, wait_until};
 use crate::program::Program;
@@ -39,6 +42,7 @@ const SHARDS: u32 = 16;
 /// The `memory` setting. It is small, so that the writes exceed it before a node with a hung disk exits after 30 s.
 const MEMORY_MIB: u64 = 128;
 const MAX_PEAK_MIB: u64 = MEMORY_MIB * 3 / 2;
+const ROUND_TRIP: Duration = Duration::from_millis(100);
 const LARGE_WRITES: Volume = Volume { keys: 48, value_bytes: 256 << 10, clients: 6 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -55,7 +59,29 @@ enum Fault {
     HungDisk,
     /// A node has too little space to accept log entries; needs user namespaces
     FullDisk,
+    /// Slow: a node runs for 10 ms in every 100 ms
+    StarvedNode,
+    /// Slow: round trips to a node take at least 100 ms
+    SlowNetwork,
+    /// Slow: a node loses 20% of its packets; needs user namespaces, ip and iptables
+    PacketLoss,
+    /// Slow: a node's table reads take 200 ms; needs the same as hung-disk
+    SlowReads,
+    /// Slow: a node's table reads block; needs the same as hung-disk
+    HungReads,
+    /// Slow: a node's syncs take 500 ms; needs the same as hung-disk
+    SlowSyncs,
 }
+
+/// The faults that take a node or a link out of service. All others are slow faults.
+const OUTAGES: &[Fault] = &[
+    Fault::BrokenLink,
+    Fault::ClosedPort,
+    Fault::DeadNode,
+    Fault::PausedNode,
+    Fault::HungDisk,
+    Fault::FullDisk,
+];
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,21 +93,35 @@ impl fmt::Display for Fault {
 pub struct Options {
     #[command(flatten)]
     program: Program,
-    /// Faults to test, each on its own cluster [default: all]
+    /// Faults to test, each on its own cluster [default: all but the slow ones]
     #[arg(long, value_name = "NAME,...", value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// How long each fault stays
+    /// Nodes in the cluster of a slow fault
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(3..=5))]
+    nodes: u16,
+    /// How long each fault stays; hung reads always stay for 28 s, and other slow faults for at least 40 s
     #[arg(long, value_name = "N", default_value_t = 45, value_parser = value_parser!(u64).range(20..=600))]
     seconds: u64,
     #[command(flatten)]
     seed: Seed,
 }
 
+impl Options {
+    /// The command line that tests only `fault`.
+    fn arguments_for(&self, fault: Fault) -> Result<Vec<OsString>> {
+        let Self { program, faults: _, nodes, seconds, seed } = self;
+        let seed = seed.get();
+        let words = format!(
+            "lasting --faults {fault} --nodes {nodes} --seconds {seconds} --seed {seed} --program"
+        );
+        Ok(words.split(' ').map(OsString::from).chain([program.find()?.into_os_string()]).collect())
+    }
+}
+
 pub async fn run(options: &Options) -> Result<()> {
-    let faults = if options.faults.is_empty() { Fault::value_variants() } else { &options.faults };
+    let faults = if options.faults.is_empty() { OUTAGES } else { &options.faults };
     let mut failed = Vec::new();
     for &fault in faults {
-        println!("{fault}, for {} s:", options.seconds);
         if let Err(error) = Box::pin(check(fault, options)).await {
             println!("{fault} failed: {error:#}");
             failed.push(fault.to_string());
@@ -92,6 +132,13 @@ pub async fn run(options: &Options) -> Result<()> {
 }
 
 async fn check(fault: Fault, options: &Options) -> Result<()> {
+    if fault == Fault::PacketLoss && !packet_loss::is_isolated() {
+        return packet_loss::run_isolated(&options.arguments_for(fault)?);
+    }
+    if !OUTAGES.contains(&fault) {
+        return Box::pin(slow_node::check(fault, options)).await;
+    }
+    println!("{fault}, for {} s:", options.seconds);
     let rig = Rig::prepare(fault, &options.program)?;
     on_cluster(&rig.program, "lasting", rig.layout.clone(), async |cluster| {
         check_calls(cluster, &rig, options).await
@@ -125,9 +172,9 @@ impl Rig {
         let mut program = program.find()?;
         let mut unsynced = None;
         match fault {
-            Fault::BrokenLink | Fault::ClosedPort => layout.proxied = true,
-            Fault::DeadNode | Fault::PausedNode => {}
-            Fault::HungDisk => {
+            Fault::BrokenLink | Fault::ClosedPort | Fault::SlowNetwork => layout.proxied = true,
+            Fault::DeadNode | Fault::PausedNode | Fault::StarvedNode | Fault::PacketLoss => {}
+            Fault::HungDisk | Fault::SlowReads | Fault::HungReads | Fault::SlowSyncs => {
                 // Every node loads the library, but it affects only this directory.
                 let data = dir.path().join("data");
                 let library = unsynced.insert(Unsynced::begin(dir.path())?);
@@ -152,13 +199,25 @@ impl Rig {
             }
             Fault::DeadNode => cluster.kill(VICTIM),
             Fault::PausedNode => cluster.pause(VICTIM),
-            Fault::HungDisk => {
-                let unsynced = self.unsynced.as_ref().context("no library was preloaded")?;
-                unsynced.check_loaded()?;
-                unsynced.set_fault("stall", true)
-            }
+            Fault::HungDisk => self.inject_into_disk("stall"),
             Fault::FullDisk => small_disk::fill(cluster, VICTIM),
+            // These need continuous work, which `slow_node` does.
+            Fault::StarvedNode | Fault::PacketLoss => Ok(()),
+            Fault::SlowNetwork => {
+                let links = cluster.nodes().flat_map(|peer| [(VICTIM, peer), (peer, VICTIM)]);
+                proxy?.cut(&Vec::from_iter(links), Cut::Delay(ROUND_TRIP / 2));
+                cluster.ensure_no_bypass()
+            }
+            Fault::SlowReads => self.inject_into_disk("slow-reads"),
+            Fault::HungReads => self.inject_into_disk("hung-reads"),
+            Fault::SlowSyncs => self.inject_into_disk("slow-syncs"),
         }
+    }
+
+    fn inject_into_disk(&self, fault: &str) -> Result<()> {
+        let unsynced = self.unsynced.as_ref().context("no library was preloaded")?;
+        unsynced.check_loaded()?;
+        unsynced.set_fault(fault, true)
     }
 }
 
