@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from annulus._stalls import Stalls
-from cluster import PATIENCE, Cluster, Forward, Proxy, lose_request, proxy_to, wait_until
+from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_reply, lose_request, proxy_to, wait_until
 
 import annulus
 
@@ -41,19 +41,19 @@ def slow(cluster: Cluster) -> Iterator[Proxy]:
         yield proxy
 
 
+def is_direct(client: annulus.Client) -> bool:
+    READS["Get"](client)
+    assert (router := client._inner._cluster._router)
+    return 1 in router._links and router._links[1].is_up
+
+
 @pytest.mark.parametrize("method", READS)
 def test_reads_avoid_a_slow_node_until_it_recovers(
     cluster: Cluster, slow: Proxy, clock: Clock, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     read = READS[method]
     with annulus.connect([slow.endpoint, cluster.endpoints[1]], timeout=PATIENCE) as client:
-
-        def is_direct() -> bool:
-            READS["Get"](client)
-            assert (router := client._inner._cluster._router)
-            return 1 in router._links and router._links[1].is_up
-
-        wait_until(is_direct)
+        wait_until(lambda: is_direct(client))
         slow.calls.clear()
         slow.rules[method] = clock.stall
         for _ in range(10):
@@ -74,6 +74,38 @@ def test_a_slow_endpoint_is_preferred_to_a_failed_one(cluster: Cluster, slow: Pr
         for _ in range(5):
             assert client.multi_get(["slow"]) == [None]
         assert broken.calls == ["MultiGet"]
+
+
+def test_a_paused_endpoint_is_left_for_good(cluster: Cluster, slow: Proxy, clock: Clock) -> None:
+    def time_out(forward: Forward) -> bytes:
+        clock.time += 2
+        raise ConnectionError
+
+    with annulus.connect([slow.endpoint, cluster.endpoints[1]], timeout=PATIENCE) as client:
+        wait_until(lambda: is_direct(client))
+        slow.rules["Get"] = time_out
+        READS["Get"](client)
+        clock.time += 100
+        client.multi_get(["slow"])
+        assert "MultiGet" not in slow.calls
+
+
+def test_writes_follow_to_a_measured_endpoint_and_apply_once(cluster: Cluster, slow: Proxy, clock: Clock) -> None:
+    with (
+        proxy_to(cluster.endpoints[1]) as other,
+        annulus.connect([slow.endpoint, other.endpoint], timeout=PATIENCE, forwarding=True) as client,
+    ):
+        slow.rules["MultiGet"] = clock.stall
+        client.multi_get(["slow"])
+        assert client.incr("slow/count") == 1
+        assert not other.calls
+
+        for _ in range(8):
+            client.multi_get(["slow"])
+        other.rules["Incr"] = first(lose_reply)
+        assert client.incr("slow/count") == 2
+        assert other.calls.count("Incr") == 1
+        assert slow.calls.count("Incr") == 2
 
 
 def test_scans_that_are_long_everywhere_are_not_stalled() -> None:

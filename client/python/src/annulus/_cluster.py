@@ -287,7 +287,7 @@ class Cluster:
             router.calls.add(retry)
             node = nodes[shard]
             replica = router.address(node) if is_weak else None
-            if node and not (replica and self.endpoints.should_bypass(replica)):
+            if node and not (replica and self.endpoints.should_bypass(replica, method)):
                 # If the node hangs and is the endpoint under another name, there must be time for the next one.
                 limit, endpoint = retry.limit() / 2, self.endpoints.current.channels[0]
                 result = await router.attempt(node, method, request, reply, limit, self._bearer.metadata(), endpoint)
@@ -306,8 +306,10 @@ class Cluster:
                         nodes[:] = [0 if other == node else other for other in nodes]
                 # Refusals are repeated too. They may come from another cluster, and have no text in a pipeline.
                 is_in_doubt = isinstance(result, OutcomeUnknown)
-                if is_in_doubt and (chosen := self.endpoints.choose()).address == router.address(node):
-                    self.fail_over(chosen)
+                if is_in_doubt:
+                    for active in self.endpoints.active:
+                        if active.address == router.address(node):
+                            self.fail_over(active)
                 if result:
                     _count_attempt(method, request)
                 result = await self.call(method, request, reply, retry, writes=writes, is_in_doubt=is_in_doubt)
@@ -337,7 +339,7 @@ class Cluster:
             await self.check_role(retry)
         while True:
             try:
-                retry.endpoint = self.endpoints.choose()
+                retry.endpoint = self.endpoints.choose(method)
                 answer: Reply = await self._attempt(retry.endpoint, method, request, reply, retry)
                 return answer
             except Exception as error:

@@ -72,19 +72,22 @@ class Endpoints:
         """The active endpoints, starting with those that have gone longest without a failure."""
         return sorted(self.active, key=lambda it: it.last_failure)
 
-    def choose(self) -> Endpoint:
+    def choose(self, method: str) -> Endpoint:
         """The endpoint of the next attempt: the current one, or another while that is slow."""
         chosen, time = self.current, now()
         if self.stalls.is_suspect(chosen.address, time):
             for other in self.in_turn():
-                if time > other.failed_at + _DISTRUST_S and self.stalls.is_slower(chosen.address, other.address, time):
+                is_trusted = time > other.failed_at + _DISTRUST_S and self.stalls.may_try(other.address, method)
+                if is_trusted and self.stalls.is_slower(chosen.address, other.address, time):
                     chosen = other
         return chosen
 
-    def should_bypass(self, replica: str) -> bool:
+    def should_bypass(self, replica: str, method: str) -> bool:
         """Whether the address `replica` is so slow that its reads should go to an endpoint."""
         time = now()
-        return self.stalls.is_suspect(replica, time) and self.stalls.is_slower(replica, self.choose().address, time)
+        return self.stalls.is_suspect(replica, time) and self.stalls.is_slower(
+            replica, self.choose(method).address, time
+        )
 
     def fail_over(self, failed: Endpoint) -> None:
         with self._mutex:

@@ -2,7 +2,7 @@
 
 An average latency misses them, because a throttled node is fast between its pauses, and a slow disk serves cached keys
 at once. This module adds up the time during which an address has *stalled* reads, and lets the sum decay. The longer an
-address stalls, the later it is tried again. The Rust client has the same rule in `routes/stalls.rs`.
+address stalls, the later it is tried again. The Rust client has a similar rule in `routes/stalls.rs`.
 
 There is no lock, because a race between threads only loses a measurement.
 """
@@ -67,6 +67,10 @@ class Stalls:
     def is_suspect(self, address: str, time: float) -> bool:
         """A quick check whether `address` can be slower than any other."""
         return self._history(address).stalled_at(time) > _ALLOWANCE_S
+
+    def may_try(self, address: str, method: str) -> bool:
+        """Only measured calls may explore an address, because others would not reveal that it is slow or distant."""
+        return method in _MEASURED or self._history(address).served_reads >= _SETTLED_READS
 
     def is_slower(self, address: str, than: str, time: float) -> bool:
         own, other = self._history(address), self._history(than)
