@@ -46,17 +46,28 @@ pub(crate) enum Selector {
     /// The leader of the key's group.
     Leader,
     /// Any member. The balancer chooses the first, and `turn` is its round-robin counter.
-    Any { turn: usize },
+    Any { turn: usize, kind: ReadKind },
     /// Any member that is fresh enough, chosen like [`Self::Any`]. Retries try the leader last, because it is the
     /// busiest member and the most likely to succeed.
-    Replica { turn: usize },
+    Replica { turn: usize, kind: ReadKind },
     /// Only this node.
     Node(NodeId),
 }
 
 impl Selector {
-    pub(crate) fn is_balanced(self) -> bool {
-        matches!(self, Self::Any { .. } | Self::Replica { .. })
+    /// The kind of the read, if the balancer chooses its replica.
+    pub(crate) fn balanced_kind(self) -> Option<ReadKind> {
+        match self {
+            Self::Any { kind, .. } | Self::Replica { kind, .. } => Some(kind),
+            Self::Leader | Self::Node(_) => None,
+        }
+    }
+
+    pub(crate) fn for_scan(mut self) -> Self {
+        if let Self::Any { kind, .. } | Self::Replica { kind, .. } = &mut self {
+            *kind = ReadKind::Scan;
+        }
+        self
     }
 }
 
@@ -176,10 +187,12 @@ impl RouteCache {
         {
             return at(leader);
         }
-        if let (Selector::Any { turn } | Selector::Replica { turn }, None) = (selector, last) {
+        if let (Selector::Any { turn, kind } | Selector::Replica { turn, kind }, None) =
+            (selector, last)
+        {
             let replicas = group.members.iter().filter(|member| !self.avoids(member.node, now_us));
             let replicas = replicas.filter_map(|member| table.node(member.node)).collect();
-            if let Some(node) = self.balancer.pick(replicas, turn, now_us) {
+            if let Some(node) = self.balancer.pick(replicas, kind, turn, now_us) {
                 return at(node);
             }
         }
@@ -191,7 +204,7 @@ impl RouteCache {
                 members.push(member.node);
             }
         }
-        if let Selector::Replica { turn } = selector {
+        if let Selector::Replica { turn, .. } = selector {
             let order = leader_last(members, turn, self.leader_of(group.id));
             let tried = last.and_then(|last| order.iter().position(|node| *node == last));
             let start = tried.map_or(0, |place| place + 1);
@@ -209,7 +222,7 @@ impl RouteCache {
             (Some(last), _) => {
                 members.iter().position(|node| *node == last).map_or(0, |place| place + 1)
             }
-            (None, Selector::Any { turn }) => turn,
+            (None, Selector::Any { turn, .. }) => turn,
             (None, _) => 0,
         };
         let node = in_turn(&members, start, |node| self.avoids(node, now_us))?;

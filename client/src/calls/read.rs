@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{Call, check_key, expires_in, receipt, unexpected_answer};
 use crate::client::Client;
-use crate::routes::Selector;
+use crate::routes::{ReadKind, Selector};
 use crate::session::Session;
 
 impl Client {
@@ -110,8 +110,10 @@ impl Get {
 pub(crate) fn selector_for(consistency: &Consistency, turn: usize) -> Selector {
     match consistency {
         Consistency::Linearizable => Selector::Leader,
-        Consistency::Session | Consistency::Bounded(_) => Selector::Replica { turn },
-        Consistency::Any => Selector::Any { turn },
+        Consistency::Session | Consistency::Bounded(_) => {
+            Selector::Replica { turn, kind: ReadKind::Lookup }
+        }
+        Consistency::Any => Selector::Any { turn, kind: ReadKind::Lookup },
     }
 }
 

@@ -34,7 +34,7 @@ impl Call for ScanSlices<'_> {
     const MAY_BE_SLOW: bool = true;
 
     fn selector(&self, turn: usize) -> Selector {
-        selector_for(self.consistency, turn)
+        selector_for(self.consistency, turn).for_scan()
     }
 
     fn header(&self, header: Header) -> Header {

@@ -17,7 +17,7 @@ use crate::calls::{Call, Prepared};
 use crate::channels::{CallRequest, Deadline, Limits, late};
 use crate::explain::wire_header;
 use crate::retry::{Access, Failure, Retry, RetryBudget, Step, TimeBudget};
-use crate::routes::{ReadKind, Selector, Target};
+use crate::routes::{Selector, Target};
 
 const DETOUR_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -105,8 +105,7 @@ impl Inner {
                         self.counters.attempt(&mut state.sent);
                     }
                     let op = guard.as_mut().map(|guard| guard.op_id());
-                    let kind = if call.may_be_slow() { ReadKind::Scan } else { ReadKind::Lookup };
-                    let measurement = Measurement::start(self, &target, state.selector, kind);
+                    let measurement = Measurement::start(self, &target, state.selector);
                     let result = self.send_attempt(call, op, &target, limit, attempts).await;
                     measurement.finish(&result);
                     match result {

@@ -32,13 +32,11 @@ pub(super) struct Measurement<'a>(Option<InFlight<'a>>);
 
 impl<'a> Measurement<'a> {
     /// Starts measuring an attempt at `target`, if any replica may serve it and it goes there directly.
-    pub(super) fn start(
-        inner: &'a Inner,
-        target: &Target,
-        selector: Selector,
-        kind: ReadKind,
-    ) -> Self {
-        Self((selector.is_balanced() && !target.is_detour).then(|| {
+    pub(super) fn start(inner: &'a Inner, target: &Target, selector: Selector) -> Self {
+        if target.is_detour {
+            return Self(None);
+        }
+        Self(selector.balanced_kind().map(|kind| {
             let (node, sent_us) = (target.node, inner.now_us());
             // The time of a scan depends too much on its range to count towards a node's latency.
             if kind == ReadKind::Lookup {

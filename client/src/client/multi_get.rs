@@ -39,7 +39,7 @@ use crate::channels::Deadline;
 use crate::error::Error;
 use crate::explain::wire_header;
 use crate::retry::{Access, Failure, Retry};
-use crate::routes::{ReadKind, Selector, Target};
+use crate::routes::{Selector, Target};
 
 /// A key that has no result yet.
 #[derive(Debug)]
@@ -323,7 +323,7 @@ impl Inner {
         let header = wire_header(call.header(self.header_for(target)), observation.as_deref());
         let to = self.cache.lock().destination(target);
         let bytes = keys.iter().map(Bytes::len).sum();
-        let measurement = Measurement::start(self, target, selector, ReadKind::Lookup);
+        let measurement = Measurement::start(self, target, selector);
         let sent = self.channels.call(to, bytes, deadline.limits(limit), |channel, limit| {
             let (header, keys) = (Some(header.clone()), keys.clone());
             MultiGet::send(

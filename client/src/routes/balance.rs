@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use annulus_types::{NodeId, NodeInfo};
 
-use super::stalls::Stalls;
+use super::stalls::{ReadKind, Stalls};
 
 /// A circuit breaker opens after this many consecutive failures.
 const MAX_FAILURES: u32 = 5;
@@ -96,6 +96,7 @@ impl Balancer {
     pub(crate) fn pick(
         &self,
         mut replicas: Vec<&NodeInfo>,
+        kind: ReadKind,
         turn: usize,
         now_us: u64,
     ) -> Option<NodeId> {
@@ -107,7 +108,7 @@ impl Balancer {
         let is_measuring = self.policy == ReplicaPolicy::Latency;
         if is_measuring {
             let ids = replicas.iter().map(|node| node.id);
-            let is_slow = |node: &NodeId| self.stalls.is_slow(*node, ids.clone(), now_us);
+            let is_slow = |node: &NodeId| self.stalls.is_slow(*node, kind, ids.clone(), now_us);
             let slow: Vec<NodeId> = ids.clone().filter(is_slow).collect();
             debug_assert!(slow.len() * 2 <= replicas.len(), "most replicas are slow: {slow:?}");
             replicas.retain(|node| !slow.contains(&node.id));
@@ -226,7 +227,9 @@ mod tests {
 
         fn pick(&mut self) -> NodeId {
             self.turn += 1;
-            self.balancer.pick(self.nodes.iter().collect(), self.turn, self.now_us).unwrap()
+            self.balancer
+                .pick(self.nodes.iter().collect(), ReadKind::Lookup, self.turn, self.now_us)
+                .unwrap()
         }
 
         /// Reads for two seconds, and returns each node's share in percent.

@@ -9,7 +9,7 @@
 //! - At most half of a shard's replicas are slow, and none is if all stall equally.
 //! - A slow node that gets no reads is tried again within about a minute.
 //!
-//! The Python client has the same rule in `_stalls.py`.
+//! The Python client has a similar rule in `_stalls.py`.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ const HALF_LIFE_US: f64 = 10_000_000.0;
 /// The allowance grows by the time that this many reads would lose on the way to a more distant replica.
 const DIVERTED_READS: u64 = 100;
 
-/// Only reads of the same kind are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Each kind has its own figures, so that a long scan does not keep lookups away.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReadKind {
     Lookup,
     Scan,
@@ -34,8 +34,8 @@ pub(crate) enum ReadKind {
 
 #[derive(Debug, Default)]
 struct History {
-    /// The moving average of the served reads, by [`ReadKind`].
-    mean_us: [Option<u64>; 2],
+    /// The moving average of the served reads.
+    mean_us: Option<u64>,
     /// The fastest served read, which stands for the distance.
     fastest_us: Option<u64>,
     /// The sum when the last stall ended, and that time.
@@ -53,7 +53,7 @@ impl History {
 /// The recent stalls of each node.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
-    nodes: BTreeMap<NodeId, History>,
+    nodes: BTreeMap<(NodeId, ReadKind), History>,
 }
 
 impl Stalls {
@@ -67,10 +67,10 @@ impl Stalls {
         now_us: u64,
     ) {
         let took_us = now_us.saturating_sub(sent_us);
-        let others = self.nodes.iter().filter(|(other, _)| **other != node);
-        let mut means = others.filter_map(|(_, history)| history.mean_us[kind as usize]);
+        let others = self.nodes.iter().filter(|((id, of), _)| *id != node && *of == kind);
+        let mut means = others.filter_map(|(_, history)| history.mean_us);
         let is_stalled = took_us >= MIN_STALL_US && means.any(|mean_us| took_us > FACTOR * mean_us);
-        let history = self.nodes.entry(node).or_default();
+        let history = self.nodes.entry((node, kind)).or_default();
         if is_stalled {
             // A pause counts once, however many reads have waited for it.
             let added_us = now_us.saturating_sub(sent_us.max(history.stall_ended_us));
@@ -78,7 +78,7 @@ impl Stalls {
             history.stall_ended_us = now_us;
         }
         if is_served {
-            let mean_us = history.mean_us[kind as usize].get_or_insert(took_us);
+            let mean_us = history.mean_us.get_or_insert(took_us);
             *mean_us = (*mean_us * 7 + took_us) / 8;
             history.fastest_us = Some(history.fastest_us.unwrap_or(took_us).min(took_us));
         }
@@ -88,10 +88,11 @@ impl Stalls {
     pub(super) fn is_slow(
         &self,
         node: NodeId,
+        kind: ReadKind,
         replicas: impl ExactSizeIterator<Item = NodeId>,
         now_us: u64,
     ) -> bool {
-        let Some(own) = self.nodes.get(&node) else { return false };
+        let Some(own) = self.nodes.get(&(node, kind)) else { return false };
         let excess_us = own.stalled_us(now_us).saturating_sub(ALLOWANCE_US);
         if excess_us == 0 {
             return false;
@@ -99,7 +100,7 @@ impl Stalls {
         let half = replicas.len().div_ceil(2);
         let mut better = 0;
         let mut nearest_us = u64::MAX;
-        for other in replicas.map(|replica| self.nodes.get(&replica)) {
+        for other in replicas.map(|replica| self.nodes.get(&(replica, kind))) {
             if excess_us > FACTOR * other.map_or(0, |other| other.stalled_us(now_us)) {
                 better += 1;
                 nearest_us = nearest_us.min(other.and_then(|other| other.fastest_us).unwrap_or(0));
@@ -126,7 +127,7 @@ mod tests {
     }
 
     fn is_slow(stalls: &Stalls, node: u32, now_us: u64) -> bool {
-        stalls.is_slow(NodeId(node), (1..4).map(NodeId), now_us)
+        stalls.is_slow(NodeId(node), ReadKind::Lookup, (1..4).map(NodeId), now_us)
     }
 
     #[test]
@@ -158,7 +159,16 @@ mod tests {
             let sent_us = second * SECOND_US;
             stalls.record(NodeId(1), ReadKind::Scan, true, sent_us, sent_us + SECOND_US);
         }
-        assert!(!is_slow(&stalls, 1, 10 * SECOND_US));
+        assert!(!stalls.is_slow(NodeId(1), ReadKind::Scan, (1..4).map(NodeId), 10 * SECOND_US));
+    }
+
+    #[test]
+    fn a_long_scan_does_not_keep_lookups_away() {
+        let mut stalls = measured([200; 3]);
+        stalls.record(NodeId(2), ReadKind::Scan, true, 0, 200);
+        stalls.record(NodeId(1), ReadKind::Scan, true, 0, SECOND_US);
+        assert!(stalls.is_slow(NodeId(1), ReadKind::Scan, (1..4).map(NodeId), SECOND_US));
+        assert!(!is_slow(&stalls, 1, SECOND_US));
     }
 
     #[test]

@@ -46,6 +46,14 @@ fn cache(leader: Option<u32>) -> RouteCache {
     cache
 }
 
+fn any(turn: usize) -> Selector {
+    Selector::Any { turn, kind: ReadKind::Lookup }
+}
+
+fn replica(turn: usize) -> Selector {
+    Selector::Replica { turn, kind: ReadKind::Lookup }
+}
+
 fn target(id: u32) -> Target {
     let addr = format!("node{id}:7400");
     Target { shard: ShardId(0), group: GROUP, node: NodeId(id), addr, is_detour: false, term: 0 }
@@ -75,7 +83,7 @@ fn retries_get_past_a_node_that_has_two_replicas() {
     members.insert(1, MemberRoute { replica: ReplicaId(4), ..members[0] });
     let mut cache = RouteCache::default();
     cache.adopt(table);
-    for selector in [Selector::Leader, Selector::Any { turn: 0 }, Selector::Replica { turn: 0 }] {
+    for selector in [Selector::Leader, any(0), replica(0)] {
         assert_eq!(next(&cache, selector, Some(2)), 3, "{selector:?}");
     }
 }
@@ -103,7 +111,7 @@ fn known_leader_is_tried_first_then_the_preferred_leader_then_the_others() {
 fn replica_reads_try_the_leader_last_unless_round_robin_picks_it_first() {
     let cache = cache(Some(3));
     let order = |turn| {
-        let selector = Selector::Replica { turn };
+        let selector = replica(turn);
         let first = next(&cache, selector, None);
         let second = next(&cache, selector, Some(first));
         [first, second, next(&cache, selector, Some(second))]
@@ -112,7 +120,7 @@ fn replica_reads_try_the_leader_last_unless_round_robin_picks_it_first() {
     let turn = usize::MAX - 2;
     assert_eq!(order(turn)[0], order(turn % 3)[0]);
     // The order wraps around.
-    assert_eq!(next(&cache, Selector::Replica { turn: 0 }, Some(3)), 2);
+    assert_eq!(next(&cache, replica(0), Some(3)), 2);
 }
 
 #[test]
@@ -215,13 +223,12 @@ fn timeouts_mark_a_node_down_only_after_sustained_silence() {
 #[test]
 fn reads_at_consistency_any_rotate_across_the_replicas() {
     let mut cache = cache(Some(1));
-    let turns = |cache: &RouteCache| {
-        (0..4).map(|turn| next(cache, Selector::Any { turn }, None)).collect::<Vec<_>>()
-    };
+    let turns =
+        |cache: &RouteCache| (0..4).map(|turn| next(cache, any(turn), None)).collect::<Vec<_>>();
     assert_eq!(turns(&cache), [2, 3, 1, 2]);
     cache.mark_down(&target(3), 0);
     assert_eq!(turns(&cache), [2, 1, 2, 1]);
-    assert_eq!(next(&cache, Selector::Any { turn: usize::MAX }, Some(2)), 1);
+    assert_eq!(next(&cache, any(usize::MAX), Some(2)), 1);
 }
 
 #[test]
@@ -231,7 +238,7 @@ fn learners_get_reads_at_consistency_any_but_no_calls_meant_for_the_leader() {
     let mut cache = RouteCache::default();
     cache.adopt(offered);
     assert_eq!(next(&cache, Selector::Leader, None), 3);
-    assert_eq!(next(&cache, Selector::Any { turn: 0 }, None), 2);
+    assert_eq!(next(&cache, any(0), None), 2);
 }
 
 #[test]

@@ -60,8 +60,11 @@ async fn slow_replica_serves_a_read_that_no_other_can() {
     let (cluster, client) = started().await;
     cluster.script(3, std::iter::repeat_n(Action::Delay(Duration::from_secs(1)), 400));
     time_lost(&client, Read::Get).await;
+    assert!(cluster.received()[2] <= 2, "node 3 must be excluded: {:?}", cluster.received());
     cluster.node(1).cut_off();
     cluster.node(2).cut_off();
     let bounded = Consistency::Bounded(Duration::from_secs(1));
-    assert_eq!(client.get("k").consistency(bounded).await.unwrap().receipt.node, NodeId(3));
+    let found = client.get("k").consistency(bounded).await.unwrap();
+    assert_eq!(found.receipt.node, NodeId(3));
+    assert!(found.attempts > 1, "only a retry may go to the slow node");
 }
