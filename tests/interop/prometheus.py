@@ -32,7 +32,15 @@ from support.script import program_argument, require, workspace
 MONITORING = ROOT / "deploy/monitoring"
 # The name that the Prometheus Operator gives the job of the Helm release "prod".
 JOB = "prod-annulus-peers"
-MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
+MACHINE_CHECKS = {
+    "busy-node",
+    "slow-node",
+    "slow-disk",
+    "disk-recovering",
+    "low-disk-space",
+    "low-file-limit",
+    "memory-limit",
+}
 # These alerts have the label `instance`, but not the other labels of their target.
 AGGREGATED_ALERTS = {"AnnulusReplicaHalted", "AnnulusReplicaLagging", "AnnulusOverloaded", "AnnulusTransactionStuck"}
 # The long-running commands of `kvctl` export these, and nodes do not.

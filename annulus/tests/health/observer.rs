@@ -17,7 +17,7 @@ use crate::support::{kvctl_command, run};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The checks that a small, busy or slow machine makes true. None of them changes the verdict.
-const MACHINE_CHECKS: [&str; 9] = [
+const MACHINE_CHECKS: [&str; 10] = [
     "busy-node",
     "compaction-deferred",
     "disk-recovering",
@@ -27,6 +27,7 @@ const MACHINE_CHECKS: [&str; 9] = [
     "memory-limit",
     "slow-disk",
     "slow-link",
+    "slow-node",
 ];
 
 #[derive(Clone, Copy, Debug)]

@@ -11,6 +11,7 @@ use crate::finding::{Advice, Finding};
 use crate::forecast::Capacity;
 use crate::groups::leader_zones;
 use crate::sample::{Sample, Space, percent, placement_of};
+use crate::slowness::replies_late;
 use crate::text::name_nodes;
 
 /// The CPU use, as a share of its cores, at which a node is busy.
@@ -141,9 +142,12 @@ pub fn advise(
     if !loads.is_some_and(|loads| loads.has_enough_leaders(possible_leaders(last, &stores))) {
         reasons.extend(mostly_busy(last, &stores, &having("busy-node")));
     }
+    let mut slow = having("slow-disk");
     // Replacing nodes does not help if most disks are slow.
-    let slow =
-        Some(having("slow-disk")).filter(|slow| 2 * slow.len() < stores.len()).unwrap_or_default();
+    if 2 * slow.len() >= stores.len() {
+        slow.clear();
+    }
+    slow.retain(|id| !last.measured(*id).is_some_and(replies_late));
     let can_spare = reasons.is_empty() && usable >= replication + slow.len();
     if !slow.is_empty() && !can_spare {
         reasons.push(format!(

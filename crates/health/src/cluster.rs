@@ -466,6 +466,18 @@ impl<'a> Cluster<'a> {
             .filter(|_| !self.awaits_child(group))
     }
 
+    /// The groups that `node` leads. Its followers speak for a leader that is out of reach or has no lease just now.
+    pub(crate) fn groups_led_by(&self, node: u32) -> Vec<u64> {
+        let leader_of = |group| {
+            if let Some((leader, _)) = self.leader(group) {
+                return Some(leader);
+            }
+            self.replicas_of(group).map(|(_, replica)| (replica.term, replica.leader)).max()?.1
+        };
+        let groups = self.memberships().map(|(group, _)| group);
+        groups.filter(|group| leader_of(*group) == Some(node)).collect()
+    }
+
     /// Whether a merge has ended the group, and no node has given its shards to the new group yet.
     pub(crate) fn awaits_child(&self, group: u64) -> bool {
         let is_given = |&shard: &u64| {

@@ -109,7 +109,7 @@ impl Evidence {
             panics::advise_restart(sample, &cluster, &mut groups);
             let data = data::check(sample, &cluster);
             let transactions = transactions::check(sample);
-            let (nodes, setup) = (nodes::check(sample), setup::check(sample));
+            let (nodes, setup) = (nodes::check(sample, &cluster), setup::check(sample));
             let corruption = corruption::check(sample, &cluster);
             let links = links::check(sample, &cluster);
             Ok([groups, data, corruption, transactions, links, nodes, clocks::check(sample), setup]

@@ -12,6 +12,7 @@ use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::evidence::GRACE;
 use crate::finding::{Finding, Severity, Verdict};
 use crate::sample::{Sample, placement_of};
+use crate::slowness::asks_not_to_lead;
 use crate::text::{commas, name_nodes};
 use crate::{manager_zones, space};
 
@@ -255,13 +256,13 @@ pub fn pending_rebalance(plan: &v1::RebalancePlan) -> Option<Finding> {
     })
 }
 
-/// Reports nothing if a failure, a restart, a move, a broken link, or a slow or full disk explains the imbalance.
+/// Reports nothing if a failure, a restart, a move, a broken link, a slow node or a full disk explains the imbalance.
 fn uneven_leaders(sample: &Sample, status: &StatusView) -> Vec<Finding> {
     let can_lead = |node: &NodeView| {
         let measured = sample.measured(node.id);
         node.state == "up"
             && !sample.all_reported().any(|(id, it)| id == node.id && it.is_disk_full())
-            && measured.is_some_and(|it| it.uptime_ms >= MIN_UPTIME_MS && !it.has_slow_disk)
+            && measured.is_some_and(|it| it.uptime_ms >= MIN_UPTIME_MS && !asks_not_to_lead(it))
             && !measured.is_some_and(|node| node.peers.iter().any(|link| link.is_broken))
     };
     let is_moving =

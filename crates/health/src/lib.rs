@@ -8,6 +8,7 @@
 //! `standby` how old a standby's data is, `backup_log` how old the log is, and `quotas` which prefixes are full.
 //! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
 //! copies do not fit, `storage` how each disk is used, and `balance` which sizes and loads are uneven.
+//! `slowness` says why a node is slow, and which majorities need it.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -41,6 +42,7 @@ mod sample;
 mod setup;
 mod shard_count;
 mod shortage;
+mod slowness;
 mod space;
 mod standby;
 mod storage;
@@ -69,5 +71,6 @@ pub use crate::sample::{Sample, placement_of};
 pub use crate::setup::memory_shortage;
 pub use crate::shard_count::{too_few_shards, too_large_shards};
 pub use crate::shortage::{ADD_SPACE, Purpose};
+pub use crate::slowness::{SlowNodes, has_hung_reads};
 pub use crate::standby::standby_status;
 pub use crate::storage::NodeStorage;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::text::{commas, millis, name_nodes};
+use crate::text::{commas, millis, name_groups, name_nodes};
 
 const MAX_LOCAL_ROUND_TRIP_US: u64 = 25_000;
 const MAX_CROSS_ZONE_ROUND_TRIP_US: u64 = 100_000;
@@ -39,7 +39,7 @@ pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = slow_links(sample, &round_trips);
     let avoiding = avoiding_leadership(sample, &running);
     for (id, peers) in by_common_end(&down) {
-        findings.push(link_down(id, &peers, &avoiding));
+        findings.push(link_down(cluster, id, &peers, &avoiding));
     }
     findings
 }
@@ -60,21 +60,26 @@ fn slow_links(sample: &Sample, round_trips: &BTreeMap<Ends, u64>) -> Vec<Finding
         let peers = commas(peers.into_iter().map(describe));
         let problem = format!("Node {id} has a slow round trip to {peers}.");
         let action = "Check the network between these nodes with `ping` or `mtr`, and any proxy on their peer \
-            ports. If they are in different locations, give them different zones. Leaders do not leave a slow link \
-            by themselves; move them with `kvctl leader move`.";
+            ports. If they are in different locations, give them different zones. Leaders leave a node by themselves \
+            only if it also has the finding `slow-node`; otherwise move them with `kvctl leader move`.";
         findings.push(Finding::new("slow-link", Some(id), problem, action).brief_if(true));
     }
     findings
 }
 
-fn link_down(id: u32, peers: &[u32], avoiding: &[u32]) -> Finding {
-    let mut avoiding = avoiding.to_vec();
-    avoiding.retain(|node| *node == id || peers.contains(node));
-    let effect = match &avoiding[..] {
+fn link_down(cluster: &Cluster<'_>, id: u32, peers: &[u32], avoiding: &[u32]) -> Finding {
+    let ends = avoiding.iter().copied().filter(|node| *node == id || peers.contains(node));
+    let (relieved, leading): (Vec<u32>, Vec<u32>) =
+        ends.partition(|node| cluster.groups_led_by(*node).is_empty());
+    let mut effect = match &relieved[..] {
         [] => String::new(),
         [node] => format!(" Node {node} avoids leadership meanwhile."),
         nodes => format!(" Nodes {} avoid leadership meanwhile.", commas(nodes)),
     };
+    effect.extend(leading.into_iter().map(|node| {
+        let led = name_groups(&cluster.groups_led_by(node));
+        format!(" Node {node} still leads {led}, until a better connected voter can take over.")
+    }));
     let peers = name_nodes(peers);
     let problem = format!("Node {id} has no link to {peers}, although they are running.{effect}");
     let action = "Check firewalls, certificates and the peer addresses in `kvctl nodes`, and read the nodes' logs. If \
@@ -82,7 +87,7 @@ fn link_down(id: u32, peers: &[u32], avoiding: &[u32]) -> Finding {
     Finding::new("link-down", Some(id), problem, action).degrades_if(true).brief_if(true)
 }
 
-/// The nodes that count more broken links than the best connected one, and so hand their groups over.
+/// The nodes that count more broken links than the best connected one, and so try to hand their groups over.
 fn avoiding_leadership(sample: &Sample, running: &BTreeSet<u32>) -> Vec<u32> {
     let mut counts = BTreeMap::new();
     for &id in running {

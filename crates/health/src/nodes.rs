@@ -1,20 +1,22 @@
-//! The rules about machines: disks, limits and versions.
+//! The rules about machines: disks, crashes, limits and versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
 use annulus_text::units::human_bytes;
 
+use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::{Sample, Space, percent};
+use crate::slowness::{leaderships, replies_late, slow_node};
 use crate::storage::deferred_compaction;
-use crate::text::{millis, name_nodes};
+use crate::text::{age_text, millis, name_nodes};
 
 /// A disk is slow above this sync latency, if it is also [`SLOW_FACTOR`] times slower than the others.
 const MIN_SLOW_SYNC_US: u64 = 25_000;
 const SLOW_FACTOR: u64 = 5;
 /// A disk is slow above this sync latency, even if the others are too.
-const MAX_SYNC_US: u64 = 200_000;
+pub const MAX_SYNC_US: u64 = 200_000;
 /// A disk hangs if a sync has been pending for this long.
 pub const HUNG_SYNC_US: u64 = 2_000_000;
 /// The limit below which a node also warns when it starts.
@@ -23,11 +25,15 @@ const MIN_OPEN_FILES: u64 = 4_096;
 const MAX_USE_PERCENT: u64 = 80;
 /// About twice the default reserve of a node. Small disks need only half their size.
 const MIN_FREE_BYTES: u64 = 2 << 30;
+/// A node keeps crashing if it has done so this often in the last hour.
+const MIN_CRASHES: usize = 3;
 
-pub fn check(sample: &Sample) -> Vec<Finding> {
+pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, node) in sample.all_measured() {
-        findings.extend(slow_disk(sample, id, node));
+        findings.extend(slow_node(sample, cluster, id, node));
+        findings.extend(slow_disk(sample, cluster, id, node));
+        findings.extend(crashes(id, node));
         findings.extend(open_files(id, node));
     }
     findings.extend(sample.all_reported().filter_map(|(id, _)| full_disk(id, sample.space(id)?)));
@@ -37,12 +43,17 @@ pub fn check(sample: &Sample) -> Vec<Finding> {
 }
 
 /// A past stall does not count, but a sync that hangs does.
-fn sync_us(node: &v1::NodeDiagnostics) -> Option<u64> {
+pub fn sync_us(node: &v1::NodeDiagnostics) -> Option<u64> {
     let sync = node.sync.filter(|sync| sync.seconds > 0 || sync.pending_us > 0)?;
     Some(sync.typical_us.min(sync.latest_us).max(sync.pending_us))
 }
 
-fn slow_disk(sample: &Sample, id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+fn slow_disk(
+    sample: &Sample,
+    cluster: &Cluster<'_>,
+    id: u32,
+    node: &v1::NodeDiagnostics,
+) -> Option<Finding> {
     let own_us = sync_us(node).unwrap_or(0);
     let others = sample.all_measured().filter(|(other, _)| *other != id);
     let mut others: Vec<u64> = others.filter_map(|(_, other)| sync_us(other)).collect();
@@ -56,23 +67,45 @@ fn slow_disk(sample: &Sample, id: u32, node: &v1::NodeDiagnostics) -> Option<Fin
         millis(own_us),
         compared.unwrap_or_default()
     );
+    let leads = if node.has_slow_disk {
+        format!(" {}", leaderships(sample, cluster, id, node))
+    } else {
+        String::new()
+    };
     if is_slow {
-        let avoids =
-            if node.has_slow_disk { " It avoids leadership until its disk recovers." } else { "" };
-        let action = "Check the disk with `iostat -x 1` for other users, throttling and errors. Move the data \
-            directory to a faster disk, or replace the node.";
-        let finding = Finding::new("slow-disk", Some(id), format!("{figures}{avoids}"), action);
+        let action = if replies_late(node) {
+            "Fix the finding `slow-node` first, because a lack of CPU time delays syncs too. Then check the disk with \
+                `iostat -x 1`."
+        } else {
+            "Check the disk with `iostat -x 1` for other users, throttling and errors, and rule out a lack of CPU \
+                time. Move the data directory to a faster disk, or replace the node."
+        };
+        let finding = Finding::new("slow-disk", Some(id), format!("{figures}{leads}"), action);
         let hangs = node.sync.is_some_and(|sync| sync.pending_us >= HUNG_SYNC_US);
         return Some(finding.degrades_if(hangs).brief_if(!node.has_slow_disk));
     }
     node.has_slow_disk.then(|| {
-        let problem = format!("{figures} It still avoids leadership, because its disk was slow recently.");
+        let problem = format!("{figures} Its disk was slow recently.{leads}");
         let action = format!(
-            "Wait: leadership returns within ten minutes if the disk stays fast. `kvctl explain node {id}` shows \
+            "Wait: the finding ends within ten minutes if the disk stays fast. `kvctl explain node {id}` shows \
                 how often this happens."
         );
         Finding::new("disk-recovering", Some(id), problem, action)
     })
+}
+
+fn crashes(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+    let count = node.crashes_at_ms.len();
+    if count < MIN_CRASHES {
+        return None;
+    }
+    let age = age_text(node.wall_ms.saturating_sub(*node.crashes_at_ms.last()?));
+    let problem = format!(
+        "Node {id} has restarted after a crash at least {count} times in the last hour, most recently {age} ago."
+    );
+    let action = "Read the node's log before each start. If it gives no reason, look for the OOM killer, a failing \
+        liveness probe, or a supervisor that stops the node with SIGKILL instead of SIGTERM.";
+    Some(Finding::new("node-crashing", Some(id), problem, action))
 }
 
 fn open_files(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {

@@ -109,6 +109,7 @@ fn headline(verdict: Verdict, findings: &[Finding], cluster: &Cluster<'_>) -> St
             "no-manager" => "the manager has no leader".to_owned(),
             "corrupt-data" => format!("node {id} has a corrupt file"),
             "link-down" => format!("node {id} lacks a link"),
+            "slow-disk" | "slow-node" => format!("the disk of node {id} hangs"),
             "disk-full" => format!("the disk of node {id} is full"),
             "repair-needs-space" => "a repair waits for disk space".to_owned(),
             "restore-incomplete" => "a restore is incomplete".to_owned(),
@@ -125,11 +126,18 @@ fn headline(verdict: Verdict, findings: &[Finding], cluster: &Cluster<'_>) -> St
         let are = if down.len() == 1 { "is" } else { "are" };
         reasons.insert(0, format!("{} {are} down", name_nodes(&down)));
     }
+    for finding in findings.iter().filter(|finding| finding.verdict == Verdict::Healthy) {
+        match (finding.check, finding.node) {
+            ("slow-node", Some(id)) => reasons.push(format!("node {id} is slow, or recently was")),
+            ("node-crashing", Some(id)) => reasons.push(format!("node {id} keeps crashing")),
+            _ => {}
+        }
+    }
     let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
     let has = |check| findings.iter().any(|it| it.check == check && it.verdict != Verdict::Healthy);
-    let well = "All data is available, and all replicas are up to date.";
+    let well = format!("All data is available, and all replicas are up to date{reasons}.");
     match (verdict, findings.iter().filter(|it| it.is_problem()).count()) {
-        (Verdict::Healthy, 0) => well.to_owned(),
+        (Verdict::Healthy, 0) => well,
         (Verdict::Healthy, 1) => format!("{well} 1 problem needs attention."),
         (Verdict::Healthy, count) => format!("{well} {count} problems need attention."),
         (Verdict::Degraded, _)

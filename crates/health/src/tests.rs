@@ -7,6 +7,7 @@ use super::*;
 mod leader_zones;
 mod partitions;
 mod quick;
+mod slow_nodes;
 mod space;
 mod verdict;
 

@@ -2,6 +2,9 @@
 
 use std::fmt::Display;
 
+use annulus_text::units::counted;
+use annulus_types::GroupId;
+
 pub fn commas<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -42,4 +45,14 @@ pub fn age_text(age_ms: u64) -> String {
 /// Formats ids as "node 1" or "nodes 1, 2".
 pub fn name_nodes(ids: &[u32]) -> String {
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, commas(ids))
+}
+
+/// Formats ids as "1 group", "the manager" or "2 groups and the manager".
+pub fn name_groups(ids: &[u64]) -> String {
+    let data = ids.iter().filter(|id| **id != GroupId::MANAGER.0).count() as u64;
+    match (data, ids.contains(&GroupId::MANAGER.0)) {
+        (0, true) => "the manager".to_owned(),
+        (_, true) => format!("{} and the manager", counted(data, "group")),
+        (_, false) => counted(data, "group"),
+    }
 }

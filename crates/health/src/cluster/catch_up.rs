@@ -56,7 +56,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The same, if the replica is running.
-    pub(super) fn running(
+    pub(crate) fn running(
         &self,
         group: u64,
         member: &v1::MemberRoute,

@@ -34,7 +34,7 @@ fn isolate_3(sample: &mut Sample, asked: u32, is_heard: bool) {
     }
 }
 
-fn lead_all(sample: &mut Sample, leader: u64) {
+pub(super) fn lead_all(sample: &mut Sample, leader: u64) {
     for replica in sample.status.nodes.iter_mut().flat_map(|node| &mut node.replicas) {
         replica.gate_open = replica.replica == leader;
         replica.set_role(if replica.gate_open { v1::Role::Leader } else { v1::Role::Follower });
@@ -42,7 +42,7 @@ fn lead_all(sample: &mut Sample, leader: u64) {
     }
 }
 
-fn text(evidence: &Evidence) -> String {
+pub(super) fn text(evidence: &Evidence) -> String {
     let findings = diagnose(evidence).unwrap().findings;
     findings.into_iter().flat_map(|finding| [finding.problem, finding.action]).collect()
 }
@@ -62,6 +62,21 @@ fn broken_link_is_reported_alike_by_its_ends_and_by_a_third_node() {
         let text = text(&seen);
         assert!(text.contains("Nodes 1, 2 avoid leadership") && text.contains("MTU"), "{text}");
         assert!(!text.contains("lost"), "{text}");
+    }
+}
+
+#[test]
+fn end_of_a_broken_link_that_still_leads_is_not_said_to_avoid_it() {
+    for asked in 1..=3 {
+        let text = text(&evidence(3, |sample| {
+            lead_all(sample, 2);
+            for replica in &mut sample.status.nodes[2].replicas {
+                replica.leader = Some(2);
+            }
+            cut(sample, asked, &[(1, 2), (2, 1)]);
+        }));
+        assert!(text.contains("Node 1 avoids leadership"), "{text}");
+        assert!(text.contains("Node 2 still leads 3 groups"), "{text}");
     }
 }
 
