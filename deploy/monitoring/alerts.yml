@@ -78,6 +78,18 @@ groups:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes."
           runbook: docs/operations/alerts.md#annulusnoderestarting
 
+      # A node that leads nothing may seem fast until its leaders return, so bridge gaps and take the worst figure.
+      - alert: AnnulusSlowNode
+        expr: max_over_time(annulus_node_slow_seconds[15m]) and avg_over_time(annulus_node_slow[5m]) > 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            {{ $labels.instance }} is slow: its {{ if eq $labels.cause "replies" }}replies are late by
+            {{- else if eq $labels.cause "reads" }}reads take{{ else }}reads hang for{{ end }}
+            up to {{ $value | humanizeDuration }}.
+          runbook: docs/operations/alerts.md#annulusslownode
+
       - alert: AnnulusLinkDown
         expr: |
           annulus_link_up == 0
@@ -99,6 +111,18 @@ groups:
               check!~"node-unreachable|quota-near-limit|quota-full|repair-needs-space"
             }
             unless annulus:findings{check="low-file-limit", severity="critical"}
+            unless (
+              annulus:findings{check="slow-node"} and on (cluster, namespace, job, node) (
+                annulus_node_info and on (cluster, namespace, job, instance)
+                ALERTS{alertname="AnnulusSlowNode", alertstate="firing"}
+              )
+            )
+            unless (
+              annulus:findings{check="node-crashing"} and on (cluster, namespace, job, node) (
+                annulus_node_info and on (cluster, namespace, job, instance)
+                ALERTS{alertname="AnnulusNodeRestarting", alertstate="firing"}
+              )
+            )
             unless (
               annulus:findings{check="failing-requests"} and on (cluster, namespace, job)
               ALERTS{alertname=~"Annulus(RequestsFailing|Overloaded|NoLeader|DiskFull)", alertstate="firing"}

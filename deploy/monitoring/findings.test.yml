@@ -172,6 +172,39 @@ tests:
               runbook: docs/operations/alerts.md#annulusdiskspacelow
       - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
 
+  - name: a slow node fires once although a handover hides its fault, and a short episode does not
+    interval: 1m
+    input_series:
+      - series: annulus_node_info{job="annulus", instance="b", node="2"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="slow-node", severity="warning", node="2"}
+        values: 1x60
+      - series: annulus_node_slow{job="annulus", instance="b", cause="reads"}
+        values: 1x7 0 1x50
+      - series: annulus_node_slow_seconds{job="annulus", instance="b", cause="reads"}
+        values: 0.2 0x60
+      - series: annulus_node_slow{job="annulus", instance="c", cause="replies"}
+        values: 1x60
+      - series: annulus_node_slow_seconds{job="annulus", instance="c", cause="replies"}
+        values: 0.08x60
+      - series: annulus_node_slow{job="annulus", instance="a", cause="replies"}
+        values: 0x7 1 1 1 0x50
+      - series: annulus_node_slow_seconds{job="annulus", instance="a", cause="replies"}
+        values: 0x7 1 0x50
+    alert_rule_test:
+      - alertname: AnnulusSlowNode
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, instance: b, cause: reads }
+            exp_annotations:
+              summary: "b is slow: its reads take up to 200ms."
+              runbook: docs/operations/alerts.md#annulusslownode
+          - exp_labels: { severity: warning, job: annulus, instance: c, cause: replies }
+            exp_annotations:
+              summary: "c is slow: its replies are late by up to 80ms."
+              runbook: docs/operations/alerts.md#annulusslownode
+      - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
+
   - name: other findings fire once, however many nodes report them, unless another alert covers them
     interval: 1m
     input_series:

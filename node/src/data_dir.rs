@@ -3,6 +3,7 @@
 pub(crate) mod ballast;
 pub(crate) mod boots;
 pub(crate) mod corruption;
+pub(crate) mod crashes;
 pub(crate) mod identity;
 pub(crate) mod last_backup;
 pub(crate) mod log_report;

@@ -14,7 +14,7 @@ use prost::Message;
 
 use crate::control::fences::Fences;
 use crate::control::policy;
-use crate::data_dir::{boots, corruption, last_backup, log_report, plans, records};
+use crate::data_dir::{boots, corruption, crashes, last_backup, log_report, plans, records};
 use crate::report::forecast;
 use crate::{DataDir, Options};
 
@@ -60,6 +60,7 @@ pub fn check_data_dir(disk: &dyn Disk, options: &Options) -> Vec<v1::FileProblem
         (last_backup::FILE, defect::<u64>, DELETE),
         (log_report::FILE, defect::<v1::BackupLogRecord>, DELETE),
         (corruption::FILE, defect::<v1::CorruptionHistory>, DELETE),
+        (crashes::FILE, defect::<crashes::Crashes>, DELETE),
         (forecast::FILE, defect::<v1::SizeHistory>, DELETE),
     ];
     for (name, defect, action) in records {

@@ -7,6 +7,7 @@ use annulus_runtime::Env;
 use annulus_types::NodeInfo;
 use parking_lot::Mutex;
 
+use crate::data_dir::crashes::Crashes;
 use crate::{DataDir, Options};
 
 pub(crate) struct Local {
@@ -18,6 +19,7 @@ pub(crate) struct Local {
     pub(crate) commit: &'static str,
     /// When the node started, on the monotonic clock.
     pub(crate) started_us: u64,
+    pub(crate) crashes: Crashes,
     /// The latest measurement of the disk, so that a heartbeat never waits for one.
     pub(crate) space: Mutex<Option<v1::NodeSpace>>,
 }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use crate::bootstrap::discovery::discover;
 use crate::control::fences::Fences;
 use crate::control::policy;
+use crate::data_dir::crashes::{self, Crashes};
 use crate::data_dir::identity::IdentityError;
 use crate::data_dir::stores;
 use crate::local::Local;
@@ -74,6 +75,7 @@ impl Node {
         let data_dir = open_data_dir(&env, &dir, id).await?;
         warn_if_public(&env, &dir);
         let identity = data_dir.identity();
+        let crashes = Crashes::open(&*env.disk, &dir, identity.boot_counter, env.clock.wall_ms());
         let listen = |addr: SocketAddr| {
             let network = Arc::clone(&env.network);
             async move { network.listen(addr).await.with_context(|| format!("cannot listen on {addr}")) }
@@ -106,7 +108,8 @@ impl Node {
         let registry = prometheus::Registry::new();
         let data_dir = Mutex::new(data_dir);
         let space = Mutex::new(crate::space::measure(&env, &options));
-        let local = Arc::new(Local { env, options, info, data_dir, commit, started_us, space });
+        let local =
+            Arc::new(Local { env, options, info, data_dir, commit, started_us, crashes, space });
         let opened =
             Opened { store: Store { engine, shards }, log, tables, book, fences, authority };
         let Components { node, servers, monitor, heartbeat, recorder, forecaster, containment } =
@@ -136,6 +139,8 @@ impl Node {
             let scrubber = scrub::run(local.env.clone(), Arc::clone(&node.view), interval);
             tasks.spawn_until_stop("scrubber", scrubber);
         }
+        // This comes last, because a start that fails or is interrupted never reaches `stop`.
+        crashes::mark_running(&*local.env.disk, &dir, identity.boot_counter);
         Ok(Arc::new(node))
     }
 
@@ -154,6 +159,12 @@ impl Node {
             && tokio::time::timeout(patience, host.shut_down()).await.is_err()
         {
             tracing::warn!("exiting although some replicas did not stop in time");
+        }
+        if !has_failed {
+            let local = Arc::clone(&self.local);
+            let mark = move || crashes::mark_stopped(&*local.env.disk, &local.options.data_dir);
+            // A hung disk must not prevent the exit.
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.local.env.blocking.run(mark)).await;
         }
         let limit = if has_failed { SHUTDOWN_TIMEOUT_AFTER_FAILURE } else { SHUTDOWN_TIMEOUT };
         self.local.env.tasks.wind_down(limit).await;

@@ -8,6 +8,7 @@ use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_server::Shards;
 use annulus_server::shards::Shard;
+use annulus_server::stored::ShardHead;
 use annulus_types::{GroupId, RoutingTable, ShardRoute};
 
 #[derive(Clone)]
@@ -21,6 +22,13 @@ fn epoch_of(shard: Arc<Shard>) -> v1::ShardEpoch {
 }
 
 impl Store {
+    /// A shard's metadata for reports. It comes from memory once the replica has opened, so a node whose reads hang
+    /// can still say so.
+    pub(crate) fn head(&self, shard: &Shard) -> Option<ShardHead> {
+        let cached = self.shards.cached_head(shard.group, shard.id);
+        cached.or_else(|| self.shards.head(shard).ok().flatten())
+    }
+
     /// The shards that a group serves on this node.
     pub(crate) fn shard_epochs(&self, group: GroupId) -> Vec<v1::ShardEpoch> {
         self.shards.all().into_iter().filter(|shard| shard.group == group).map(epoch_of).collect()

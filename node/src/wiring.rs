@@ -109,6 +109,7 @@ pub(crate) fn wire(
         view: view.clone(),
         store: store.clone(),
         readiness: readiness.clone(),
+        marker_read: Arc::default(),
     });
     let forecaster = Arc::new(Forecaster::open(status.clone()));
     let diagnostics = Arc::new(Diagnostics::new(

@@ -171,7 +171,7 @@ impl Diagnostics {
             backup_log: Some(self.log_report.get()),
             has_slow_disk: self.has_slow_disk.load(Ordering::Relaxed),
             slowness,
-            crashes_at_ms: Vec::new(),
+            crashes_at_ms: self.local.crashes.recent(clock.wall_ms()),
             setup: Some(self.setup.facts()),
             oldest_transaction: self.oldest_transaction(),
             forecast: self.forecaster.forecast(),

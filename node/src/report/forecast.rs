@@ -80,7 +80,7 @@ impl Forecaster {
         let options = &local.options;
         let disk = local.env.disk.space(&options.data_dir).ok().filter(|disk| disk.total > 0)?;
         let all = store.shards.all();
-        let heads = all.iter().filter_map(|shard| store.shards.head(shard).ok().flatten());
+        let heads = all.iter().filter_map(|shard| store.head(shard));
         let live_bytes: u64 = heads.map(|head| head.bytes).sum();
         let history_bytes: u64 = all.iter().map(|shard| store.shards.history_bytes(shard)).sum();
         // The checkpoint files of sled and of the memory engine are a copy of the data.

@@ -14,10 +14,10 @@ use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
-use annulus_server::shards::Shard;
 use annulus_types::reserved::RESTORE_MARKER;
 use annulus_types::token::token_of;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NamespaceId, NodeInfo, ReplicaId};
+use tokio::sync::Mutex;
 
 use super::health::Readiness;
 use crate::forwarding::forwarded_request;
@@ -29,6 +29,8 @@ use crate::view::{ClusterView, ManagerLeader};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for the manager's overview, excluding network latency.
 const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(300);
+/// The timeout for reading the restore marker. It leaves time to reply within [`STATUS_TIMEOUT`].
+const MARKER_TIMEOUT: Duration = Duration::from_millis(400);
 /// The reason reported for a closed replica that has no recorded reason.
 const CLOSED: &str = "the replica is closed";
 
@@ -37,6 +39,8 @@ pub(crate) struct StatusReporter {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) store: Store,
     pub(crate) readiness: Arc<Readiness>,
+    /// Held while the restore marker is read, so that a hung disk blocks only one thread.
+    pub(crate) marker_read: Arc<Mutex<()>>,
 }
 
 impl StatusReporter {
@@ -55,6 +59,9 @@ impl StatusReporter {
         let patience = deadline.map_or(Duration::MAX, |deadline| deadline / 3 * 2);
         let host = self.view.joined_host()?;
         let mut own = in_place(|| self.own_status());
+        // If this disk is too slow, the shard's other replicas report the marker.
+        let limit = MARKER_TIMEOUT.min(patience / 4);
+        let _ = tokio::time::timeout(limit, self.add_restore_marker(&mut own)).await;
         if self.readiness.is_leaving() {
             // Report no leaders, so that `kvctl can-stop` does not count this stopping node's replicas as available.
             own.replicas.iter_mut().for_each(|replica| replica.leader = None);
@@ -147,8 +154,7 @@ impl StatusReporter {
             .all()
             .iter()
             .filter_map(|shard| {
-                let head = self.store.shards.head(shard).ok().flatten()?;
-                let (has_restore_marker, standby) = self.restore_marker(shard).unzip();
+                let head = self.store.head(shard)?;
                 Some(v1::ShardStatus {
                     shard: shard.id.0,
                     group: shard.group.0,
@@ -157,8 +163,8 @@ impl StatusReporter {
                     keys: head.keys,
                     bytes: head.bytes,
                     history_bytes: Some(self.store.shards.history_bytes(shard)),
-                    has_restore_marker,
-                    standby: standby.flatten(),
+                    has_restore_marker: None,
+                    standby: None,
                 })
             })
             .collect();
@@ -181,16 +187,22 @@ impl StatusReporter {
         }
     }
 
-    /// Reveals only that the key exists, and a standby's age, so it needs no access to keys. `None` if `shard` does not
-    /// own the key.
-    fn restore_marker(&self, shard: &Shard) -> Option<(bool, Option<v1::StandbyStatus>)> {
-        if !shard.owns(token_of(RESTORE_MARKER)) {
-            return None;
-        }
-        let found =
-            self.store.shards.read(shard, NamespaceId::default(), RESTORE_MARKER).ok()??;
+    /// Reveals only that the key exists, and a standby's age, so it needs no access to keys.
+    async fn add_restore_marker(&self, own: &mut v1::NodeStatus) -> Option<()> {
+        let shards = Arc::clone(&self.store.shards);
+        let token = token_of(RESTORE_MARKER);
+        let shard = shards.all().into_iter().find(|shard| shard.owns(token))?;
+        let status = own.shards.iter_mut().find(|status| status.shard == shard.id.0)?;
+        let turn = Arc::clone(&self.marker_read).lock_owned().await;
+        let read = move || {
+            let _turn = turn;
+            shards.read(&shard, NamespaceId::default(), RESTORE_MARKER).ok().flatten()
+        };
+        let marker = self.local.env.blocking.run(read).await.ok()??.value;
         let now_ms = self.local.env.clock.wall_ms();
-        Some((found.value.is_some(), found.value.and_then(|it| standby_status(&it.value, now_ms))))
+        status.has_restore_marker = Some(marker.is_some());
+        status.standby = marker.and_then(|marker| standby_status(&marker.value, now_ms));
+        Some(())
     }
 }
 

@@ -44,6 +44,7 @@ impl Metrics {
         let own = in_place(|| self.diagnostics.own());
         samples.node(&local.info, &self.readiness, &self.peer_connections, &own)?;
         samples.storage(&local.options, view, &own)?;
+        samples.slowness(own.slowness)?;
         samples.engine(&self.store)?;
         // A starting node has not loaded all of its shards yet.
         if view.host().is_some() {
@@ -130,6 +131,27 @@ impl Samples {
             if let Some(round_trip_us) = link.round_trip_us {
                 round_trip.with_label_values(&peer).set(seconds(round_trip_us));
             }
+        }
+        Ok(())
+    }
+
+    fn slowness(&self, slowness: Option<v1::Slowness>) -> Result<()> {
+        let family = |name, help| self.family(name, help, &["cause"]);
+        let slow = family("annulus_node_slow", "1 if the node asks not to lead for this cause.")?;
+        let help = "The reply delay or read time of a slow node, or else 0.";
+        let own = family("annulus_node_slow_seconds", help)?;
+        let help = "The median reply delay or read time of a slow node's peers, or else 0.";
+        let peers = family("annulus_node_slow_peer_seconds", help)?;
+        for (cause, label) in [
+            (v1::SlowCause::Replies, ["replies"]),
+            (v1::SlowCause::Reads, ["reads"]),
+            (v1::SlowCause::HungReads, ["hung_reads"]),
+        ] {
+            let found = slowness.filter(|slowness| slowness.cause() == cause);
+            let figures = found.unwrap_or_default();
+            slow.with_label_values(&label).set(found.is_some().into());
+            own.with_label_values(&label).set(seconds(figures.own_us));
+            peers.with_label_values(&label).set(seconds(figures.peer_us));
         }
         Ok(())
     }
@@ -253,7 +275,7 @@ impl Samples {
             ),
             (
                 "annulus_node_slow_disk",
-                "1 if the node avoids leading because its disk is slow.",
+                "1 if the node asks not to lead because its log syncs are slow.",
                 own.has_slow_disk.into(),
             ),
             ("annulus_wal_bytes", "Size of the write-ahead log.", wal_bytes),
@@ -312,7 +334,7 @@ impl Samples {
     /// Blocking.
     fn shards(&self, store: &Store) -> Result<()> {
         let shards = store.shards.all();
-        let heads = shards.iter().filter_map(|shard| store.shards.head(shard).ok().flatten());
+        let heads = shards.iter().filter_map(|shard| store.head(shard));
         let help = "Size of the live keys and values of this node's replicas.";
         self.gauge("annulus_live_bytes", help, heads.map(|head| head.bytes).sum())?;
         let history_bytes = shards.iter().map(|shard| store.shards.history_bytes(shard)).sum();
