@@ -40,6 +40,8 @@ async fn expect_findings(cluster: &Cluster, expected: &[(&str, u64)]) {
             .collect();
         found.sort_unstable();
         assert_eq!(doctor.code, i32::from(!found.is_empty()));
+        // A slow link also makes its node slow, unless a busy machine delays all nodes. The finding then lingers.
+        found.retain(|(check, _)| *check != "slow-node");
         if found == expected {
             return;
         }
@@ -149,12 +151,26 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
     tokio::select! { () = zipfian_load(&client) => unreachable!(), found = hottest => found.unwrap() }
     expect_findings(cluster, &[("low-file-limit", 1), ("slow-disk", 2), ("slow-link", 3)]).await;
     wait_until("node 2 leads nothing", READY, || others_lead(cluster, 2)).await.unwrap();
+    for command in ["node can-stop 1", "node drain 1 --dry-run", "what-if --lose-node 1"] {
+        wait_until(&format!("`{command}` warns of node 2"), READY, || async {
+            let answer = kvctl_at(cluster, 1, command).await;
+            answer.code == 0 && answer.stderr.contains("slow node, which delays writes. Node 2")
+        })
+        .await
+        .unwrap();
+    }
 
     // The cluster is idle now, so node 2 must probe its disk to see it recover.
     delay_ms.store(0, Ordering::Relaxed);
     RealDisk.remove_file(slow_link).unwrap();
     let repaired = Instant::now();
-    cluster.wait_homes(&client).await.unwrap();
+    // Node 3 may be in a much longer hold-off.
+    wait_until("node 2 leads again", READY, || async {
+        let groups = kvctl_at(cluster, 1, "groups").await.printed();
+        groups.as_array().is_some_and(|groups| groups.iter().any(|group| group["leader"] == 2))
+    })
+    .await
+    .unwrap();
     assert!(repaired.elapsed() > Duration::from_secs(9), "no hold-off");
     wait_until("explain shows both decisions", READY, || async {
         let notes = kvctl_at(cluster, 1, "explain node 2").await.printed().to_string();
@@ -192,5 +208,24 @@ async fn disk_forecast_needs_history_and_survives_a_corrupt_one() {
         assert_eq!(capacity["summary"].to_string().contains("too little"), growth.is_none());
         let wait_s = cluster.metric(1, "annulus_disk_forecast_wait_seconds").await.unwrap();
         assert_eq!(wait_s, if growth.is_some() { 0 } else { 72 * 3_600 });
+    }
+}
+
+#[tokio::test]
+async fn kills_count_as_crashes_and_orderly_restarts_do_not() {
+    let mut cluster = Cluster::start(program(), 1, "crashes").await.unwrap();
+    for is_crash in [true, false] {
+        let is_marked = || async { RealDisk.exists(&cluster.data_dir(1).join("running")).unwrap() };
+        wait_until("the start has finished", READY, is_marked).await.unwrap();
+        if is_crash {
+            cluster.kill(1).unwrap();
+        } else {
+            cluster.stop(1).await.unwrap();
+        }
+        cluster.start_node(1).unwrap();
+        cluster.wait_ready().await.unwrap();
+        let mut admin = AdminClient::new(channel(&cluster.endpoint(1)).await);
+        let reply = admin.diagnostics(v1::DiagnosticsRequest::default()).await.unwrap();
+        assert_eq!(reply.get_ref().nodes[0].crashes_at_ms.len(), 1, "killed: {is_crash}");
     }
 }

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use crate::commands::change::AdminChange;
 use crate::commands::plan::{DecisionView, decisions_lines};
-use crate::commands::shortages;
-use crate::consent::Consent;
+use crate::commands::{shortages, slow_nodes};
+use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::output::{Answer, Format};
 
@@ -63,7 +63,11 @@ pub async fn submit_change_with(
 ) -> Result<Answer, Error> {
     let names = names(context, client).await;
     let budget = if consent.dry_run { context.budget() } else { context.mutation_budget() };
-    let reply = change.submit(client, &client.admin().deadline(budget), consent.dry_run).await;
+    let admin = client.admin().deadline(budget);
+    let (reply, warning) = tokio::join!(
+        Box::pin(change.submit(client, &admin, consent.dry_run)),
+        Box::pin(slow_nodes::warning_for(client, budget, change)),
+    );
     let reply = reply.map_err(|mut error| {
         if let ErrorKind::BadRequest { message, .. } = &mut error.kind {
             *message = names.shorten(message);
@@ -71,6 +75,7 @@ pub async fn submit_change_with(
         error
     })?;
     let mut answer = change_answer(context.format, change, consent.dry_run, &reply, &names);
+    answer.err += &consent::warn(warning.as_slice());
     if change.moves_replicas() && !consent.dry_run {
         // The change is stored, so a failure of this request must not fail the command.
         let admin = client.admin().deadline(PLAN_TIMEOUT.min(context.budget() / 2));

@@ -5,13 +5,15 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_client::{Client, Error};
-use annulus_health::{Blocker, HUNG_SYNC_US};
+use annulus_health::{Blocker, HUNG_SYNC_US, SlowNodes, has_hung_reads};
+use annulus_proto::v1;
 use annulus_text::table::commas;
 use clap::Args;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::observe::{Depth, Observer};
+use crate::consent;
 use crate::context::Context;
 use crate::errors::exit_code;
 use crate::exit;
@@ -37,6 +39,7 @@ struct CanStopView {
     can_stop: bool,
     blockers: Vec<Blocker>,
     skipped: Vec<String>,
+    warnings: Vec<String>,
 }
 
 /// Runs `kvctl node can-stop`. Fails with `BadRequest` for an unknown node.
@@ -50,7 +53,8 @@ pub async fn can_stop(context: &Context, args: &NodeCanStop) -> Result<Answer, E
                 if !args.wait || view.can_stop || view.blockers.iter().any(|it| it.permanent) =>
             {
                 let code = if view.can_stop { exit::DONE } else { exit::NO };
-                return Ok(Answer { code, ..Answer::one(context.format, &view, text) });
+                let err = consent::warn(&view.warnings);
+                return Ok(Answer { err, code, ..Answer::one(context.format, &view, text) });
             }
             Ok(view) => reasons(&view.blockers).join("; "),
             Err(error) if !args.wait || exit_code(&error) == exit::USAGE => return Err(error),
@@ -78,7 +82,9 @@ async fn check(client: &Client, node: u32, limit: Duration) -> Result<CanStopVie
         skipped.extend(sample.unchecked_disks(node));
         for (id, _) in sample.all_reported().filter(|(id, _)| *id != node) {
             match probed.get(&id) {
-                Some(pending_us) if *pending_us >= hung_us => hung.push(id),
+                Some(other) if pending_us(other) >= hung_us || has_hung_reads(other) => {
+                    hung.push(id);
+                }
                 Some(_) => {}
                 None => unprobed.push(id),
             }
@@ -87,21 +93,32 @@ async fn check(client: &Client, node: u32, limit: Duration) -> Result<CanStopVie
     if !unprobed.is_empty() {
         skipped.push(format!("hung disks (no measurements from nodes {})", commas(unprobed)));
     }
-    let blockers = evidence.cluster()?.blockers(node, &hung)?;
-    Ok(CanStopView { node, can_stop: blockers.is_empty(), blockers, skipped })
+    let cluster = evidence.cluster()?;
+    let blockers = cluster.blockers(node, &hung)?;
+    let warnings =
+        Vec::from_iter(SlowNodes::of(probed.values()).majority_warning(&cluster, &[node]));
+    Ok(CanStopView { node, can_stop: blockers.is_empty(), blockers, skipped, warnings })
 }
 
-/// Records the age of each node's unfinished sync, until it is clear which of them hang. The replicas of an idle group
+/// The age of the node's unfinished sync.
+fn pending_us(node: &v1::NodeDiagnostics) -> u64 {
+    node.sync.map_or(0, |sync| sync.pending_us)
+}
+
+/// Records each node's measurements, until it is clear which unfinished syncs hang. The replicas of an idle group
 /// are up to date even if their node can no longer write, so only a probe shows that.
-async fn probe_disks(client: &Client, pending_us: &mut BTreeMap<u32, u64>) -> Result<(), Error> {
+async fn probe_disks(
+    client: &Client,
+    probed: &mut BTreeMap<u32, v1::NodeDiagnostics>,
+) -> Result<(), Error> {
     let began = Instant::now();
     loop {
         let is_last = began.elapsed() >= Duration::from_micros(HUNG_SYNC_US);
         for node in client.admin().diagnostics(true).await?.nodes {
-            let id = node.info.map_or(0, |info| info.id);
-            pending_us.insert(id, node.sync.map_or(0, |sync| sync.pending_us));
+            probed.insert(node.info.as_ref().map_or(0, |info| info.id), node);
         }
-        if is_last || !pending_us.values().any(|us| (SUSPECT_SYNC_US..HUNG_SYNC_US).contains(us)) {
+        let suspect_us = SUSPECT_SYNC_US..HUNG_SYNC_US;
+        if is_last || !probed.values().any(|node| suspect_us.contains(&pending_us(node))) {
             return Ok(());
         }
         sleep(RETRY_INTERVAL).await;

@@ -85,7 +85,7 @@ fn broken_link_warning(status: &v1::StatusReply, target: Option<u32>) -> Option<
     ends.retain(|node| count(*node) > lowest && target.is_none_or(|target| target == *node));
     (!ends.is_empty()).then(|| {
         format!(
-            "warning: leaders avoid nodes with broken links ({}), so they may move there only 30 s after a repair; \
+            "warning: some nodes have broken links ({}), so leaders may move there only 30 s after a repair; \
                 run `kvctl doctor`\n",
             commas(ends)
         )

@@ -243,7 +243,7 @@ fn obstacle(reply: &v1::StatusReply, is_quiet: bool) -> Option<&'static str> {
     let is_link_down =
         links.any(|link| link.is_broken && link.is_heard && link.round_trip_us.is_none());
     (is_quiet && is_link_down)
-        .then_some("leaders avoid the nodes of a broken link; run `kvctl doctor`")
+        .then_some("leaders do not move to the nodes of a broken link; run `kvctl doctor`")
 }
 
 fn text(view: &WaitView) -> String {

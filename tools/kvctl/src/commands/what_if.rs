@@ -9,6 +9,8 @@ use annulus_text::units::{count_in, counted, human_bytes};
 use serde::Serialize;
 
 use crate::commands::shortages::ShortageView;
+use crate::commands::slow_nodes;
+use crate::consent;
 use crate::context::Context;
 use crate::output::Answer;
 
@@ -251,7 +253,14 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         ..Default::default()
     };
     let view = WhatIfView::from(client.admin().what_if(request).await?);
-    Ok(Answer::one(context.format, &view, |view| text(view, &names)))
+    let mut err = String::new();
+    if !view.lost_nodes.is_empty() {
+        let warning = slow_nodes::check(&client, context.budget(), |slow, cluster| {
+            slow.majority_warning(cluster, &view.lost_nodes)
+        });
+        err = consent::warn(warning.await.as_slice());
+    }
+    Ok(Answer { err, ..Answer::one(context.format, &view, |view| text(view, &names)) })
 }
 
 fn text(view: &WhatIfView, names: &GroupNames) -> String {

@@ -13,9 +13,10 @@ use super::view::{Disk, Member, View};
 /// Below this much free space, or half of a smaller disk, the finding `low-disk-space` is critical.
 const MIN_FREE_BYTES: u64 = 2 << 30;
 
-/// Fails with the reason if a disk has a finding, or if one in `staying` lacks room for its part of the others' data.
+/// Fails if a node has a blocking finding, or if a node in `staying` lacks room for its part of the others' data.
 pub fn check_room(view: &View, staying: &[&Member], disk_percent: u32) -> Result<(), String> {
-    if let Some((id, check)) = view.nodes.iter().find_map(|it| Some((it.id, it.disk_finding?))) {
+    if let Some((id, check)) = view.nodes.iter().find_map(|it| Some((it.id, it.blocking_finding?)))
+    {
         return Err(format!("node {id} has the finding {check}"));
     }
     let disk = |node: &Member| {
@@ -183,7 +184,7 @@ mod tests {
     #[test]
     fn disk_with_a_finding_or_without_a_measurement_prevents_a_scale_in() {
         let (mut slow, mut silent) = (view("aaaa"), view("aaaa"));
-        slow.nodes[3].disk_finding = Some("slow-disk");
+        slow.nodes[3].blocking_finding = Some("slow-disk");
         assert_eq!(refusal(slow, 970, 70), "node 4 has the finding slow-disk");
         silent.nodes[3].disk = None;
         assert_eq!(refusal(silent, 970, 70), "the disk of node 4 is not measured");

@@ -17,7 +17,7 @@ use crate::commands::observe::{Depth, Observer};
 /// A scale-in leaves the manager this many voters, or as many as it has.
 const MANAGER_VOTERS: usize = 3;
 /// The findings that prevent a scale-in. The first two are about space.
-const DISK_CHECKS: [&str; 3] = ["disk-full", "low-disk-space", "slow-disk"];
+const BLOCKING_CHECKS: [&str; 4] = ["disk-full", "low-disk-space", "slow-node", "slow-disk"];
 
 /// The space on a node's data disk, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +43,8 @@ pub struct Member {
     /// The number of shards that have a replica on the node.
     pub shards: u32,
     pub disk: Option<Disk>,
-    /// The name of the most serious finding about the disk.
-    pub disk_finding: Option<&'static str>,
+    /// The name of the most serious finding that prevents a scale-in.
+    pub blocking_finding: Option<&'static str>,
     /// Whether a drain has come to a stop, because this node lacks space for its copies.
     pub blocks_drain: bool,
 }
@@ -52,7 +52,7 @@ pub struct Member {
 impl Member {
     pub fn is_short_of_space(&self) -> bool {
         self.blocks_drain
-            || self.disk_finding.is_some_and(|check| DISK_CHECKS[..2].contains(&check))
+            || self.blocking_finding.is_some_and(|check| BLOCKING_CHECKS[..2].contains(&check))
     }
 }
 
@@ -104,7 +104,7 @@ impl View {
             forget(&mut evidence, node.id);
         }
         let report = diagnose(&evidence)?;
-        view.add_disk_findings(&report.findings);
+        view.add_blocking_findings(&report.findings);
         let is_foreign = |node: &&Member| node.is_draining && !leaving.contains(&node.id);
         let obstacle = if report.verdict != Verdict::Healthy {
             Some(format!("the cluster is {}. {}", report.verdict.name(), report.headline))
@@ -138,11 +138,11 @@ impl View {
         self.obstacle.as_ref()
     }
 
-    fn add_disk_findings(&mut self, findings: &[Finding]) {
+    fn add_blocking_findings(&mut self, findings: &[Finding]) {
         for node in &mut self.nodes {
             let id = Some(node.id);
             let has = |check: &&str| findings.iter().any(|it| it.check == *check && it.node == id);
-            node.disk_finding = DISK_CHECKS.into_iter().find(has);
+            node.blocking_finding = BLOCKING_CHECKS.into_iter().find(has);
         }
     }
 
@@ -178,7 +178,7 @@ impl View {
                 weight: info.weight,
                 shards: shards_on(info.id),
                 disk: space.map(|it| Disk { used: it.used, free: it.free, total: it.total }),
-                disk_finding: None,
+                blocking_finding: None,
                 blocks_drain: lacks_space && overview.moves.is_empty(),
             }));
         }
@@ -381,13 +381,23 @@ mod tests {
     }
 
     #[test]
-    fn disk_finding_belongs_to_its_node() {
+    fn blocking_finding_belongs_to_its_node() {
         let (mut view, mut evidence) = (view_after(1), Evidence::default());
         view.sample.status.nodes[1].disk_free_bytes = 1;
         evidence.push(view.sample.clone());
-        view.add_disk_findings(&diagnose(&evidence).unwrap().findings);
+        view.add_blocking_findings(&diagnose(&evidence).unwrap().findings);
         let short = view.nodes.iter().map(|node| (node.shards, node.is_short_of_space()));
         assert_eq!(Vec::from_iter(short), [(2, false), (2, true), (2, false)]);
+    }
+
+    #[test]
+    fn slow_node_counts_like_a_slow_disk() {
+        let mut view = view_after(1);
+        view.sample.diagnostics.nodes[1].slowness = Some(v1::Slowness::default());
+        let mut evidence = Evidence::default();
+        evidence.push(view.sample.clone());
+        view.add_blocking_findings(&diagnose(&evidence).unwrap().findings);
+        assert_eq!(view.nodes[1].blocking_finding, Some("slow-node"));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use crate::commands::admin::names;
 use crate::commands::autoscale::disks::shares;
 use crate::commands::autoscale::view::{Disk, Member, View};
 use crate::commands::plan::{DecisionView, decisions_lines};
+use crate::commands::slow_nodes;
 use crate::commands::what_if::ForecastView;
 use crate::consent::{self, Consent};
 use crate::context::Context;
@@ -84,6 +85,12 @@ pub async fn submit(
     if let Some(factor) = change.replication.filter(|factor| *factor > before.replication) {
         let checked = Box::pin(check_disks(context, &client, factor)).await;
         warnings.extend(checked.map_err(nothing_applied)?);
+    }
+    if let Some(factor) = change.replication.filter(|factor| *factor < before.replication) {
+        let warning = slow_nodes::check(&client, context.limit, |slow, cluster| {
+            slow.replication_warning(cluster, factor)
+        });
+        warnings.extend(warning.await);
     }
     if let Some(plan) = reply.plan.as_ref().filter(|_| !consent.yes && !consent.dry_run) {
         // Without a terminal there is no prompt either, and the error points to the dry run.

@@ -16,7 +16,7 @@ fn view(zones: &str) -> View {
         weight: 100,
         shards: 12,
         disk: Some(Disk { used: 10, free: 990, total: 1_000 }),
-        disk_finding: None,
+        blocking_finding: None,
         blocks_drain: false,
     };
     let nodes = (1..).zip(zones.chars()).map(member).collect();
@@ -67,14 +67,14 @@ fn scale_in_stops_at_the_last_node_whose_data_fits() {
     let mut small = view("aaaaa");
     small.nodes[0].disk = Some(Disk { used: 10, free: 16, total: 26 });
     assert_eq!(leaving(&small, 3, false).unwrap(), [5]);
-    small.nodes[0].disk_finding = Some("low-disk-space");
+    small.nodes[0].blocking_finding = Some("low-disk-space");
     assert_eq!(leaving(&small, 3, false).unwrap_err(), "node 1 has the finding low-disk-space");
     assert_eq!(Step::plan(&policy(), &small, 6, false).unwrap().target, 6);
 }
 
 #[test]
 fn disk_that_runs_short_cancels_the_drains_until_the_hook_has_run() {
-    let short = |view: &mut View| view.nodes[0].disk_finding = Some("low-disk-space");
+    let short = |view: &mut View| view.nodes[0].blocking_finding = Some("low-disk-space");
     for phase in [Phase::Planned, Phase::Draining] {
         let action = scale_in(phase, short);
         assert!(matches!(action, Action::Cancel { undrain, .. } if undrain == [4, 5]), "{phase:?}");

@@ -1,0 +1,81 @@
+//! Warns of maintenance that would leave a group depending on a slow node.
+//!
+//! A warning never changes a command's result, not even if the cluster does not answer in time.
+
+use std::time::Duration;
+
+use annulus_client::{Client, Error};
+use annulus_health::{Cluster, SlowNodes};
+use annulus_proto::v1::node_change::Change;
+use tokio::time::timeout;
+
+use crate::commands::change::AdminChange;
+
+/// A node waits about 1 s for another that does not respond.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the warning of `rule`, or says why it could not be applied. Takes at most half of `budget`.
+pub async fn check(
+    client: &Client,
+    budget: Duration,
+    rule: impl FnOnce(&SlowNodes, &Cluster<'_>) -> Option<String>,
+) -> Option<String> {
+    let admin = client.admin();
+    let checking = async {
+        let (status, measured) = tokio::try_join!(client.status(false), admin.diagnostics(false))?;
+        Ok(rule(&SlowNodes::of(&measured.nodes), &Cluster::new(&status)?))
+    };
+    or_unchecked(timeout(TIMEOUT.min(budget / 2), Box::pin(checking)).await.ok())
+}
+
+/// `None` stands for a timeout.
+fn or_unchecked(outcome: Option<Result<Option<String>, Error>>) -> Option<String> {
+    let why = match outcome {
+        Some(Ok(warning)) => return warning,
+        Some(Err(error)) => error.to_string(),
+        None => "the cluster did not answer in time".to_owned(),
+    };
+    Some(format!("slow nodes were not checked: {why}"))
+}
+
+/// A removal needs no warning, because only a node without replicas can be removed.
+pub async fn warning_for(
+    client: &Client,
+    budget: Duration,
+    change: &AdminChange,
+) -> Option<String> {
+    match *change {
+        AdminChange::Node(node, Change::Draining(true)) => {
+            let rule = |slow: &SlowNodes, cluster: &Cluster<'_>| {
+                let warning = slow.majority_warning(cluster, &[node])?;
+                Some(format!(
+                    "do not stop node {node} before the drain ends. Until then, {warning}"
+                ))
+            };
+            check(client, budget, rule).await
+        }
+        AdminChange::Leader(_, node) => {
+            let rule = |slow: &SlowNodes, _: &Cluster<'_>| {
+                Some(format!(
+                    "a slow leader delays all requests to its group. {}",
+                    slow.cause(node)?
+                ))
+            };
+            check(client, budget, rule).await
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_that_could_not_run_is_a_warning() {
+        assert_eq!(or_unchecked(Some(Ok(None))), None);
+        for outcome in [None, Some(Err(Error::bad_request("node", "unknown")))] {
+            assert!(or_unchecked(outcome).unwrap().starts_with("slow nodes were not checked"));
+        }
+    }
+}
