@@ -213,6 +213,7 @@ impl HeartbeatSender {
                     sync_us: slowness::sync_us(&host.sync_latency()),
                     has_slow_disk: self.disk.is_slow() || slowness.is_some(),
                     slow_cause: slowness.unwrap_or_default().cause,
+                    is_recovering: slowness.is_some_and(|slowness| slowness.is_recovering),
                     ..self.reporter.heartbeat(&host)
                 }
             }

@@ -11,6 +11,8 @@ use annulus_types::NodeId;
 pub const MIN_SLOW_US: u64 = 25_000;
 /// A report stays valid while the next one is delayed by the very fault that it describes.
 const VALID_FOR: Duration = Duration::from_secs(5);
+/// A report is kept for this long, which outlasts a restart of its sender.
+const KEPT_FOR: Duration = Duration::from_secs(3_600);
 const KEPT_SECONDS: usize = 10;
 const HUNG_S: u64 = 5;
 
@@ -44,9 +46,23 @@ pub struct Speeds {
 
 impl Speeds {
     pub fn record_ping(&mut self, from: NodeId, report: Option<v1::SpeedReport>, now: BootTime) {
-        if let Some(report) = report {
-            self.reports.insert(from, (now, report));
+        let Some(mut report) = report else { return };
+        // A new connection would take a delay that has already begun for distance.
+        if let Some((_, previous)) = self.reports.get(&from)
+            && previous.receiver_delay_us >= MIN_SLOW_US
+        {
+            let hidden_us =
+                report.lowest_round_trip_us.saturating_sub(previous.lowest_round_trip_us);
+            report.receiver_delay_us = report.receiver_delay_us.saturating_add(hidden_us);
+            report.lowest_round_trip_us -= hidden_us;
         }
+        self.reports.insert(from, (now, report));
+    }
+
+    /// Whether the last figures of `node` make it a poor choice as a leader.
+    #[must_use]
+    pub fn seems_slow(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|(_, it)| it.delay_us.max(it.lookup_us) >= MIN_SLOW_US)
     }
 
     /// Records the mean time of the last second's lookups, and the age of the oldest pending one.
@@ -82,8 +98,8 @@ impl Speeds {
     }
 
     pub fn end_second(&mut self, now: BootTime) {
-        self.reports.retain(|_, (at, _)| now.since(*at) <= VALID_FOR);
-        let speed = self.compare().unwrap_or_default();
+        self.reports.retain(|_, (at, _)| now.since(*at) <= KEPT_FOR);
+        let speed = self.compare(now).unwrap_or_default();
         self.own.delay_us = speed.reply_delay.own_us;
         if self.recent.len() == KEPT_SECONDS {
             self.recent.pop_front();
@@ -93,11 +109,13 @@ impl Speeds {
 
     /// Of two middle values, the one that favours this node counts. A slow peer sees delays everywhere, so it takes a
     /// majority of the peers to blame this node.
-    fn compare(&self) -> Option<Speed> {
-        let lower = self.reports.len().checked_sub(1)? / 2;
-        let upper = self.reports.len() / 2;
+    fn compare(&self, now: BootTime) -> Option<Speed> {
+        let valid: Vec<_> =
+            self.reports.values().filter(|(at, _)| now.since(*at) <= VALID_FOR).collect();
+        let lower = valid.len().checked_sub(1)? / 2;
+        let upper = valid.len() / 2;
         let nth = |place: usize, figure: fn(&v1::SpeedReport) -> u64| {
-            let mut figures = Vec::from_iter(self.reports.values().map(|(_, it)| figure(it)));
+            let mut figures = Vec::from_iter(valid.iter().map(|(_, it)| figure(it)));
             figures.sort_unstable();
             figures[place]
         };
@@ -130,6 +148,27 @@ mod tests {
         assert_eq!(speeds.recent[0].reply_delay, Compared { own_us: 5, peer_us: 900 });
         assert_eq!(speeds.recent[0].lookup, Compared { own_us: 70, peer_us: 0 });
         assert_eq!(speeds.recent[1], Speed::default());
+    }
+
+    #[test]
+    fn reconnection_hides_no_delay_and_a_peer_that_has_moved_away_adds_none() {
+        for delay_us in [99_000, 0] {
+            let mut speeds = Speeds::default();
+            for (minute, receiver_delay_us, lowest_round_trip_us) in
+                [(0, delay_us, 1_000), (1, 0, 100_000), (2, 0, 100_000)]
+            {
+                let now = BootTime(minute * 60_000_000);
+                let report = v1::SpeedReport {
+                    receiver_delay_us,
+                    lowest_round_trip_us,
+                    ..Default::default()
+                };
+                speeds.end_second(now);
+                speeds.record_ping(NodeId(1), Some(report), now);
+                speeds.end_second(now);
+            }
+            assert_eq!(speeds.own.delay_us, delay_us);
+        }
     }
 
     #[test]

@@ -127,6 +127,7 @@ impl ReplicaReporter {
             sync_us: None,
             has_slow_disk: false,
             slow_cause: 0,
+            is_recovering: false,
             highest_revision: self.store.shards.highest_revision(),
             space: *self.local.space.lock(),
             led_shards: None,

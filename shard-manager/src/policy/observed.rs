@@ -52,8 +52,8 @@ pub struct ReplicaObservation {
 /// What `slow_marks` has decided about a node that asks not to lead.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SlowMark {
-    Honoured(v1::SlowCause),
-    Ignored { at_least_until_ms: u64 },
+    Honoured { cause: v1::SlowCause, is_recovering: bool },
+    Ignored { at_least_until_ms: u64, has_yielded: bool },
 }
 
 #[derive(Clone, Debug, Default)]
@@ -272,7 +272,7 @@ impl ObservedState {
 
     pub(crate) fn slow_cause(&self, node: u32) -> Option<v1::SlowCause> {
         match self.slow_mark(node)? {
-            SlowMark::Honoured(cause) => Some(cause),
+            SlowMark::Honoured { cause, .. } => Some(cause),
             SlowMark::Ignored { .. } => None,
         }
     }

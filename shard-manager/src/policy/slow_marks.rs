@@ -6,8 +6,9 @@
 //! - at an overloaded node, because an honoured mark would suspend the balancing that relieves it; and
 //! - beyond a minority of any group's voters, so that a handover cannot start a cascade.
 //!
-//! An honoured mark stays so until the node withdraws it. Otherwise the rate that the handover has restored would look
-//! like overload, and bring the leaders back.
+//! Load never ends an honoured mark, or the rate that the handover has restored would bring the leaders back. A mark
+//! that only waits for its hold-off yields to a node that is slow now. It cannot displace another in turn, so a load
+//! that slows down each of its leaders does not keep moving.
 
 use annulus_proto::v1::{self, SlowCause};
 
@@ -29,46 +30,60 @@ pub(crate) fn record(
     now: Now,
 ) {
     let node = request.info.as_ref().map_or(0, |info| info.id);
-    let mark = request.has_slow_disk.then(|| judge(state, observed, request, node, now));
-    observed.set_slow_mark(node, mark);
-}
-
-fn judge(
-    state: &v1::ManagerState,
-    observed: &ObservedState,
-    request: &v1::HeartbeatRequest,
-    node: u32,
-    now: Now,
-) -> SlowMark {
+    if !request.has_slow_disk {
+        return observed.set_slow_mark(node, None);
+    }
     let cause = request.slow_cause();
+    let honoured = SlowMark::Honoured { cause, is_recovering: request.is_recovering };
     if observed.is_slow(node) || !matches!(cause, SlowCause::Replies | SlowCause::Reads) {
-        return SlowMark::Honoured(cause);
+        return observed.set_slow_mark(node, Some(honoured));
     }
     let leads = request.groups.iter().any(|it| it.group != 0 && it.role() == v1::Role::Leader);
-    let at_least_until_ms = match observed.slow_mark(node) {
+    let previous = observed.slow_mark(node);
+    let at_least_until_ms = match previous {
         // An earlier leader of the manager may have relieved the node.
         None if !leads => now.mono_ms,
         _ if is_overloaded(state, observed, node, now) => now.mono_ms + OVERLOAD_MS,
-        Some(SlowMark::Ignored { at_least_until_ms }) => at_least_until_ms,
+        Some(SlowMark::Ignored { at_least_until_ms, .. }) => at_least_until_ms,
         _ if !state.leader_zones.is_empty() => now.mono_ms + ZONE_WAIT_MS,
         // A new leader of the manager first learns of the relieved nodes, and of the load.
         _ => observed.since_ms + REPORT_TTL_MS,
     };
-    if now.mono_ms >= at_least_until_ms && is_in_minority(state, observed, node) {
-        return SlowMark::Honoured(cause);
+    let has_yielded = matches!(previous, Some(SlowMark::Ignored { has_yielded: true, .. }));
+    let yields = |rival: &u32| {
+        let is_recovering = matches!(
+            observed.slow_mark(*rival),
+            Some(SlowMark::Honoured { is_recovering: true, .. })
+        );
+        is_recovering && !has_yielded && !request.is_recovering
+    };
+    let rivals = rivals(state, observed, node);
+    // A node that has recovered while it leads needs no relief.
+    let has_recovered = leads && request.is_recovering;
+    if has_recovered || now.mono_ms < at_least_until_ms || !rivals.iter().all(yields) {
+        return observed
+            .set_slow_mark(node, Some(SlowMark::Ignored { at_least_until_ms, has_yielded }));
     }
-    SlowMark::Ignored { at_least_until_ms }
+    observed.set_slow_mark(node, Some(honoured));
+    for rival in rivals {
+        observed
+            .set_slow_mark(rival, Some(SlowMark::Ignored { at_least_until_ms, has_yielded: true }));
+    }
 }
 
-/// Whether the node would be the only slow voter of each of its groups, or one of a minority.
-fn is_in_minority(state: &v1::ManagerState, observed: &ObservedState, node: u32) -> bool {
-    let is_slow = |node| observed.is_slow(node) && state.node(node).is_some_and(is_up);
-    let mut groups = state.groups.iter().filter(|group| members_on(group, node).next().is_some());
-    groups.all(|group| {
-        let voters = group.members.iter().filter(|member| !member.learner);
-        let others = voters.clone().filter(|voter| is_slow(voter.node)).count();
-        others == 0 || 2 * (others + 1) < voters.count()
-    })
+/// The slow nodes with which `node` would make up half of a group's voters.
+fn rivals(state: &v1::ManagerState, observed: &ObservedState, node: u32) -> Vec<u32> {
+    let is_slow = |node: &u32| observed.is_slow(*node) && state.node(*node).is_some_and(is_up);
+    let mut rivals = Vec::new();
+    for group in state.groups.iter().filter(|group| members_on(group, node).next().is_some()) {
+        let voters =
+            group.members.iter().filter(|member| !member.learner).map(|member| member.node);
+        let slow: Vec<u32> = voters.clone().filter(is_slow).collect();
+        if 2 * (slow.len() + 1) >= voters.count() {
+            rivals.extend(slow);
+        }
+    }
+    rivals
 }
 
 /// Whether the node is busy, and is either far above its share or no slower than most nodes that should lead.

@@ -64,7 +64,7 @@ impl Leadership {
         futures_util::future::join_all(over).await;
     }
 
-    /// Picks an eligible voter, preferring one that is fit, has few broken links and has a long log.
+    /// Picks an eligible voter, preferring one that is fit, has few broken links, is fast and has a long log.
     pub(super) fn successor(&self, group: &Group) -> Option<NodeId> {
         let can_lead = |node| {
             let is_other = node != self.links.options().info.id;
@@ -80,7 +80,8 @@ impl Leadership {
                 voters.filter(|member| has_space(member.node)).max_by_key(|member| {
                     let is_fit = !self.links.is_unfit(member.node, group.id());
                     let rank = self.links.connectivity().rank(member.node);
-                    (member.matched >= min_index, is_fit, Reverse(rank), member.matched)
+                    let is_fast = !self.links.connectivity().speeds.seems_slow(member.node);
+                    (member.matched >= min_index, is_fit, Reverse(rank), is_fast, member.matched)
                 })
             }
             // The target may be distrusted too, and a fixed choice could pass leadership back and forth for ever.

@@ -152,7 +152,8 @@ impl LinkWatch {
             if can_win && is_fit && lag <= MAX_SUCCESSOR_LAG {
                 // Random ties spread the groups over the candidates.
                 let rank = self.links.connectivity().rank(member.node);
-                candidates.push((rank, lag, self.env.random.u64(), member.node));
+                let is_slow = self.links.connectivity().speeds.seems_slow(member.node);
+                candidates.push((rank, is_slow, lag, self.env.random.u64(), member.node));
             }
         }
         candidates.into_iter().min().map(|(.., node)| node)

@@ -168,3 +168,14 @@ async fn leader_whose_write_hangs_in_a_lookup_hands_over_only_to_a_fit_voter() {
     assert_eq!(cluster.leader_among(&[2, 3]).await, 2);
     assert_eq!(cluster.register(2, "x"), Some(1), "the entry was committed");
 }
+
+#[tokio::test(start_paused = true)]
+async fn stopping_leader_hands_over_to_the_voter_that_is_not_slow() {
+    for (slow, fast) in [(2, 3), (3, 2)] {
+        let cluster = Box::pin(TestCluster::new(3, 96, Weakened::default())).await;
+        cluster.node(slow).process().engine.lookups.lock().mean_us = Some(200_000);
+        pass(ms(3_000)).await;
+        Box::pin(cluster.host(1).transfer_leaderships(TIMEOUT)).await;
+        assert_eq!(cluster.leader_among(&[2, 3]).await, fast);
+    }
+}

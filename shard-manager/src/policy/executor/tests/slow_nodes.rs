@@ -153,3 +153,30 @@ fn busy_node_in_the_leader_zone_is_relieved_unless_the_whole_zone_is_slow() {
         assert_eq!(led_by(&world, 1).is_empty(), !leads);
     }
 }
+
+#[test]
+fn node_is_relieved_after_its_overload_only_if_it_is_still_slow() {
+    for is_recovering in [true, false] {
+        let mut world = settled();
+        world.slow_cause = v1::SlowCause::Replies;
+        world.slow_disks.insert(2);
+        load(&mut world, &[2], 10);
+        world.recovering.extend(is_recovering.then_some(2));
+        load(&mut world, &[], 40);
+        assert_eq!(led_by(&world, 2).is_empty(), !is_recovering);
+    }
+}
+
+#[test]
+fn recovered_node_yields_to_one_that_is_slow_now_but_they_do_not_take_turns() {
+    let mut world = settled();
+    world.slow_cause = v1::SlowCause::Replies;
+    world.slow_disks.insert(3);
+    pass(&mut world, 10_000);
+    world.slow_disks.insert(2);
+    for recovering in [3, 2] {
+        world.recovering = [recovering].into();
+        pass(&mut world, 15_000);
+        assert_eq!([2, 3].map(|node| led_by(&world, node).is_empty()), [true, false]);
+    }
+}

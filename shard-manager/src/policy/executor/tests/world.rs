@@ -99,6 +99,7 @@ pub struct World {
     pub slow_disks: BTreeSet<u32>,
     /// The cause that they give.
     pub slow_cause: v1::SlowCause,
+    pub recovering: BTreeSet<u32>,
     /// Nodes whose replicas report a full disk.
     pub full_disks: BTreeSet<u32>,
     /// The disk space of the nodes that report any.
@@ -153,6 +154,7 @@ impl World {
             broken_links: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
             slow_cause: v1::SlowCause::Unspecified,
+            recovering: BTreeSet::new(),
             full_disks: BTreeSet::new(),
             space: BTreeMap::new(),
             leaderless: BTreeSet::new(),
@@ -423,6 +425,7 @@ impl World {
                 manager_incarnation: self.state.incarnation,
                 has_slow_disk: self.slow_disks.contains(&id),
                 slow_cause: self.slow_cause.into(),
+                is_recovering: self.recovering.contains(&id),
                 space: self.space.get(&id).copied(),
                 ..Default::default()
             };
