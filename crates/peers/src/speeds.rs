@@ -32,9 +32,24 @@ pub struct Speed {
     pub distance_us: u64,
 }
 
+#[derive(Clone, Debug)]
+struct Received {
+    at: BootTime,
+    report: v1::SpeedReport,
+    /// The lowest round trip from before the present delay, which a new connection would take for distance.
+    lowest_us: u64,
+}
+
+impl Received {
+    fn delay_us(&self) -> u64 {
+        let hidden_us = self.report.lowest_round_trip_us - self.lowest_us;
+        self.report.receiver_delay_us.saturating_add(hidden_us)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Speeds {
-    reports: BTreeMap<NodeId, (BootTime, v1::SpeedReport)>,
+    reports: BTreeMap<NodeId, Received>,
     /// The figures that this node reports about itself.
     pub(crate) own: v1::SpeedReport,
     lookup_us: u64,
@@ -46,23 +61,22 @@ pub struct Speeds {
 
 impl Speeds {
     pub fn record_ping(&mut self, from: NodeId, report: Option<v1::SpeedReport>, now: BootTime) {
-        let Some(mut report) = report else { return };
-        // A new connection would take a delay that has already begun for distance.
-        if let Some((_, previous)) = self.reports.get(&from)
-            && previous.receiver_delay_us >= MIN_SLOW_US
+        let Some(report) = report else { return };
+        let mut lowest_us = report.lowest_round_trip_us;
+        if let Some(previous) = self.reports.get(&from)
+            && previous.delay_us() >= MIN_SLOW_US
         {
-            let hidden_us =
-                report.lowest_round_trip_us.saturating_sub(previous.lowest_round_trip_us);
-            report.receiver_delay_us = report.receiver_delay_us.saturating_add(hidden_us);
-            report.lowest_round_trip_us -= hidden_us;
+            lowest_us = lowest_us.min(previous.lowest_us);
         }
-        self.reports.insert(from, (now, report));
+        self.reports.insert(from, Received { at: now, report, lowest_us });
     }
 
     /// Whether the last figures of `node` make it a poor choice as a leader.
     #[must_use]
     pub fn seems_slow(&self, node: NodeId) -> bool {
-        self.reports.get(&node).is_some_and(|(_, it)| it.delay_us.max(it.lookup_us) >= MIN_SLOW_US)
+        self.reports
+            .get(&node)
+            .is_some_and(|it| it.report.delay_us.max(it.report.lookup_us) >= MIN_SLOW_US)
     }
 
     /// Records the mean time of the last second's lookups, and the age of the oldest pending one.
@@ -98,7 +112,7 @@ impl Speeds {
     }
 
     pub fn end_second(&mut self, now: BootTime) {
-        self.reports.retain(|_, (at, _)| now.since(*at) <= KEPT_FOR);
+        self.reports.retain(|_, it| now.since(it.at) <= KEPT_FOR);
         let speed = self.compare(now).unwrap_or_default();
         self.own.delay_us = speed.reply_delay.own_us;
         if self.recent.len() == KEPT_SECONDS {
@@ -111,21 +125,26 @@ impl Speeds {
     /// majority of the peers to blame this node.
     fn compare(&self, now: BootTime) -> Option<Speed> {
         let valid: Vec<_> =
-            self.reports.values().filter(|(at, _)| now.since(*at) <= VALID_FOR).collect();
+            self.reports.values().filter(|it| now.since(it.at) <= VALID_FOR).collect();
         let lower = valid.len().checked_sub(1)? / 2;
         let upper = valid.len() / 2;
-        let nth = |place: usize, figure: fn(&v1::SpeedReport) -> u64| {
-            let mut figures = Vec::from_iter(valid.iter().map(|(_, it)| figure(it)));
+        let nth = |place: usize, figure: fn(&Received) -> u64| {
+            let mut figures = Vec::from_iter(valid.iter().map(|it| figure(it)));
             figures.sort_unstable();
             figures[place]
         };
+        let own_us = match valid[..] {
+            // That peer may be the slow one, and have forgotten it in a restart.
+            [only] => only.report.receiver_delay_us,
+            _ => nth(lower, Received::delay_us),
+        };
         Some(Speed {
-            reply_delay: Compared {
-                own_us: nth(lower, |it| it.receiver_delay_us),
-                peer_us: nth(upper, |it| it.delay_us),
+            reply_delay: Compared { own_us, peer_us: nth(upper, |it| it.report.delay_us) },
+            lookup: Compared {
+                own_us: self.lookup_us,
+                peer_us: nth(upper, |it| it.report.lookup_us),
             },
-            lookup: Compared { own_us: self.lookup_us, peer_us: nth(upper, |it| it.lookup_us) },
-            distance_us: nth(0, |it| it.lowest_round_trip_us),
+            distance_us: nth(0, |it| it.lowest_us),
         })
     }
 }
@@ -151,8 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn reconnection_hides_no_delay_and_a_peer_that_has_moved_away_adds_none() {
-        for delay_us in [99_000, 0] {
+    fn longer_round_trip_counts_only_if_several_peers_saw_a_delay_before_they_reconnected() {
+        for (peers, delay_us, expected_us) in [(2, 99_000, 99_000), (2, 0, 0), (1, 99_000, 0)] {
             let mut speeds = Speeds::default();
             for (minute, receiver_delay_us, lowest_round_trip_us) in
                 [(0, delay_us, 1_000), (1, 0, 100_000), (2, 0, 100_000)]
@@ -164,10 +183,12 @@ mod tests {
                     ..Default::default()
                 };
                 speeds.end_second(now);
-                speeds.record_ping(NodeId(1), Some(report), now);
+                for peer in 1..=peers {
+                    speeds.record_ping(NodeId(peer), Some(report), now);
+                }
                 speeds.end_second(now);
             }
-            assert_eq!(speeds.own.delay_us, delay_us);
+            assert_eq!(speeds.own.delay_us, expected_us);
         }
     }
 

@@ -50,10 +50,10 @@ pub struct ReplicaObservation {
 }
 
 /// What `slow_marks` has decided about a node that asks not to lead.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlowMark {
     Honoured { cause: v1::SlowCause, is_recovering: bool },
-    Ignored { at_least_until_ms: u64, has_yielded: bool },
+    Ignored { at_least_until_ms: u64, may_displace: bool, is_recovering: bool },
 }
 
 #[derive(Clone, Debug, Default)]

@@ -7,8 +7,9 @@
 //! - beyond a minority of any group's voters, so that a handover cannot start a cascade.
 //!
 //! Load never ends an honoured mark, or the rate that the handover has restored would bring the leaders back. A mark
-//! that only waits for its hold-off yields to a node that is slow now. It cannot displace another in turn, so a load
-//! that slows down each of its leaders does not keep moving.
+//! for replies that only waits for its hold-off yields to a node that is slow now. One for reads does not, because a
+//! follower reads too little to show a recovery. A mark that has yielded cannot displace another, so a load that slows
+//! down each of its leaders moves only about twice per hold-off.
 
 use annulus_proto::v1::{self, SlowCause};
 
@@ -34,7 +35,8 @@ pub(crate) fn record(
         return observed.set_slow_mark(node, None);
     }
     let cause = request.slow_cause();
-    let honoured = SlowMark::Honoured { cause, is_recovering: request.is_recovering };
+    let is_recovering = request.is_recovering;
+    let honoured = SlowMark::Honoured { cause, is_recovering };
     if observed.is_slow(node) || !matches!(cause, SlowCause::Replies | SlowCause::Reads) {
         return observed.set_slow_mark(node, Some(honoured));
     }
@@ -49,25 +51,25 @@ pub(crate) fn record(
         // A new leader of the manager first learns of the relieved nodes, and of the load.
         _ => observed.since_ms + REPORT_TTL_MS,
     };
-    let has_yielded = matches!(previous, Some(SlowMark::Ignored { has_yielded: true, .. }));
+    let may_displace = match previous {
+        Some(SlowMark::Ignored { may_displace, .. }) => may_displace,
+        // A mark from before this term may have yielded then.
+        _ => now.mono_ms >= observed.since_ms + REPORT_TTL_MS,
+    };
     let yields = |rival: &u32| {
-        let is_recovering = matches!(
-            observed.slow_mark(*rival),
-            Some(SlowMark::Honoured { is_recovering: true, .. })
-        );
-        is_recovering && !has_yielded && !request.is_recovering
+        let recovered = SlowMark::Honoured { cause: SlowCause::Replies, is_recovering: true };
+        may_displace && !is_recovering && observed.slow_mark(*rival) == Some(recovered)
     };
     let rivals = rivals(state, observed, node);
     // A node that has recovered while it leads needs no relief.
-    let has_recovered = leads && request.is_recovering;
-    if has_recovered || now.mono_ms < at_least_until_ms || !rivals.iter().all(yields) {
-        return observed
-            .set_slow_mark(node, Some(SlowMark::Ignored { at_least_until_ms, has_yielded }));
+    if (leads && is_recovering) || now.mono_ms < at_least_until_ms || !rivals.iter().all(yields) {
+        let ignored = SlowMark::Ignored { at_least_until_ms, may_displace, is_recovering };
+        return observed.set_slow_mark(node, Some(ignored));
     }
     observed.set_slow_mark(node, Some(honoured));
+    let yielded = SlowMark::Ignored { at_least_until_ms, may_displace: false, is_recovering: true };
     for rival in rivals {
-        observed
-            .set_slow_mark(rival, Some(SlowMark::Ignored { at_least_until_ms, has_yielded: true }));
+        observed.set_slow_mark(rival, Some(yielded));
     }
 }
 

@@ -180,7 +180,9 @@ impl Round<'_> {
             if since(leader.leads_since_ms) < MIN_LEADER_AGE_MS || leader.report.joint {
                 continue;
             }
-            if let Some(to) = self.view.wanted(leader, record) {
+            if let Some(to) = self.view.wanted(leader, record)
+                && (to == record.pinned || !self.view.would_be_slower(leader, to))
+            {
                 return self.transfer(leader, record, to);
             }
         }

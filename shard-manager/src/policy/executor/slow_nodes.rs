@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1::{self, SlowCause};
 
 use super::view::View;
-use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation};
+use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation, SlowMark};
 use crate::stored::state::id_of;
 
 // These texts are part of the stored state and must never change: they identify notes that any release may have
@@ -31,6 +31,13 @@ impl View<'_> {
         let led = |node: u32| self.leaders.values().filter(|other| other.node == node).count();
         nodes.sort_by_cached_key(|node| (led(*node), *node));
         nodes
+    }
+
+    /// Whether a fast leader would hand over to a slow node. An ignored mark moves no leader away, but attracts none.
+    pub(super) fn would_be_slower(&self, leader: &ReplicaObservation, to: u32) -> bool {
+        let mark = self.observations.slow_mark(to);
+        matches!(mark, Some(SlowMark::Ignored { is_recovering: false, .. }))
+            && !self.observations.is_slow(leader.node)
     }
 
     /// Returns a note for each node whose report differs from its last note.

@@ -174,9 +174,30 @@ fn recovered_node_yields_to_one_that_is_slow_now_but_they_do_not_take_turns() {
     world.slow_disks.insert(3);
     pass(&mut world, 10_000);
     world.slow_disks.insert(2);
-    for recovering in [3, 2] {
+    for (recovering, has_new_manager) in [(3, false), (2, false), (2, true)] {
+        if has_new_manager {
+            world.change_manager();
+        }
         world.recovering = [recovering].into();
         pass(&mut world, 15_000);
         assert_eq!([2, 3].map(|node| led_by(&world, node).is_empty()), [true, false]);
     }
+}
+
+#[test]
+fn mark_for_reads_does_not_yield_and_no_leader_returns_to_a_second_slow_node() {
+    let mut world = settled();
+    world.slow_cause = v1::SlowCause::Reads;
+    world.slow_disks = [2].into();
+    pass(&mut world, 10_000);
+    world.refuses_leadership.insert(2);
+    world.slow_disks = [3].into();
+    pass(&mut world, 30_000);
+    world.slow_disks.insert(2);
+    world.recovering.insert(3);
+    pass(&mut world, 2_000);
+    world.refuses_leadership.clear();
+    pass(&mut world, 30_000);
+    assert!(!world.observations.is_slow(2));
+    assert_eq!(led_by(&world, 1).len(), 4);
 }
