@@ -70,13 +70,19 @@ fn disk_full(sample: &Sample, cluster: &Cluster<'_>, id: u32, node: &v1::NodeSta
 }
 
 /// The most advanced replica that says whether it has the restore marker. Spare copies of a recovery do not count.
+/// Nor does a replica without the marker that is behind one that could not read it.
 pub fn marker_shard(sample: &Sample) -> Option<&v1::ShardStatus> {
     let shards = sample.status.nodes.iter().flat_map(|node| &node.shards);
-    let answers = shards.filter(|shard| {
-        shard.has_restore_marker.is_some() && sample.groups().any(|group| group.id == shard.group)
-    });
+    let is_in_use = |shard: &v1::ShardStatus| sample.groups().any(|group| group.id == shard.group);
+    let answers =
+        shards.clone().filter(|shard| shard.has_restore_marker.is_some() && is_in_use(shard));
     // An older release cannot tell a standby from a restore.
-    answers.max_by_key(|shard| (shard.revision, shard.standby.is_some()))
+    let best = answers.max_by_key(|shard| (shard.revision, shard.standby.is_some()))?;
+    let newest = shards
+        .filter(|shard| shard.shard == best.shard && is_in_use(shard))
+        .map(|shard| shard.revision)
+        .max();
+    (best.has_restore_marker == Some(true) || newest == Some(best.revision)).then_some(best)
 }
 
 fn incomplete_restore() -> Finding {

@@ -191,8 +191,11 @@ impl StatusReporter {
     async fn add_restore_marker(&self, own: &mut v1::NodeStatus) -> Option<()> {
         let shards = Arc::clone(&self.store.shards);
         let token = token_of(RESTORE_MARKER);
-        let shard = shards.all().into_iter().find(|shard| shard.owns(token))?;
-        let status = own.shards.iter_mut().find(|status| status.shard == shard.id.0)?;
+        let shard = shards.find(token).filter(|shard| shard.owns(token))?;
+        let status = own
+            .shards
+            .iter_mut()
+            .find(|status| (status.shard, status.group) == (shard.id.0, shard.group.0))?;
         let turn = Arc::clone(&self.marker_read).lock_owned().await;
         let read = move || {
             let _turn = turn;

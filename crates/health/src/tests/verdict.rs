@@ -176,6 +176,17 @@ fn standby_replaces_the_incomplete_restore_and_is_no_problem_while_it_is_fresh()
 }
 
 #[test]
+fn restore_is_not_ruled_out_by_a_replica_that_is_behind_an_unread_one() {
+    for (revision, skipped) in [(0, 0), (1, 1)] {
+        let evidence = evidence(3, |it| {
+            it.status.nodes[0].shards[0].has_restore_marker = None;
+            it.status.nodes[0].shards[0].revision = revision;
+        });
+        assert_eq!(diagnose(&evidence).unwrap().skipped.len(), skipped);
+    }
+}
+
+#[test]
 fn checks_that_older_releases_cannot_answer_are_skipped() {
     assert_eq!(diagnose(&evidence(3, |_| {})).unwrap().skipped, [""; 0]);
     let older = evidence(3, |it| {
