@@ -180,9 +180,7 @@ impl Round<'_> {
             if since(leader.leads_since_ms) < MIN_LEADER_AGE_MS || leader.report.joint {
                 continue;
             }
-            if let Some(to) = self.view.wanted(leader, record)
-                && (to == record.pinned || !self.view.would_be_slower(leader, to))
-            {
+            if let Some(to) = self.view.wanted(leader, record) {
                 return self.transfer(leader, record, to);
             }
         }
@@ -277,7 +275,10 @@ impl View<'_> {
         let is_slow = |node| self.observations.is_slow(node);
         let node = if is_pinned || record.pinned == leader.node && is_slow(leader.node) {
             record.pinned
-        } else if !is_slow(record.home) && self.can_lead(leader, record, record.home) {
+        } else if !is_slow(record.home)
+            && !self.is_slow_too(record.home)
+            && self.can_lead(leader, record, record.home)
+        {
             record.home
         } else if is_slow(leader.node) {
             self.in_turn(leader, record, &self.faster_voters(leader, record))?

@@ -26,18 +26,25 @@ impl View<'_> {
     ) -> Vec<u32> {
         let mut nodes: Vec<u32> = record.members.iter().map(|member| member.node).collect();
         nodes.retain(|node| {
-            !self.observations.is_slow(*node) && self.can_lead(leader, record, *node)
+            !self.observations.is_slow(*node)
+                && !self.is_slow_too(*node)
+                && self.can_lead(leader, record, *node)
         });
         let led = |node: u32| self.leaders.values().filter(|other| other.node == node).count();
         nodes.sort_by_cached_key(|node| (led(*node), *node));
         nodes
     }
 
-    /// Whether a fast leader would hand over to a slow node. An ignored mark moves no leader away, but attracts none.
-    pub(super) fn would_be_slower(&self, leader: &ReplicaObservation, to: u32) -> bool {
-        let mark = self.observations.slow_mark(to);
-        matches!(mark, Some(SlowMark::Ignored { is_recovering: false, .. }))
-            && !self.observations.is_slow(leader.node)
+    /// Whether the node's mark is ignored only because of another slow node. It keeps its leaders, but gets no more.
+    ///
+    /// An overloaded node does get its own back, because the balancer waits for that.
+    pub(super) fn is_slow_too(&self, node: u32) -> bool {
+        match self.observations.slow_mark(node) {
+            Some(SlowMark::Ignored { at_least_until_ms, is_recovering, .. }) => {
+                !is_recovering && self.now.mono_ms >= at_least_until_ms
+            }
+            _ => false,
+        }
     }
 
     /// Returns a note for each node whose report differs from its last note.

@@ -2,6 +2,7 @@
 
 use super::timeouts::pass;
 use super::*;
+use crate::policy::observed::SlowMark;
 
 fn led_by(world: &World, node: u32) -> Vec<u64> {
     let leaders = world.observations.leaders(&world.state, world.now.mono_ms);
@@ -188,16 +189,32 @@ fn recovered_node_yields_to_one_that_is_slow_now_but_they_do_not_take_turns() {
 fn mark_for_reads_does_not_yield_and_no_leader_returns_to_a_second_slow_node() {
     let mut world = settled();
     world.slow_cause = v1::SlowCause::Reads;
-    world.slow_disks = [2].into();
-    pass(&mut world, 10_000);
-    world.refuses_leadership.insert(2);
+    relieve_and_forget(&mut world, 2);
     world.slow_disks = [3].into();
-    pass(&mut world, 30_000);
+    world.heartbeat(3);
     world.slow_disks.insert(2);
     world.recovering.insert(3);
-    pass(&mut world, 2_000);
-    world.refuses_leadership.clear();
     pass(&mut world, 30_000);
     assert!(!world.observations.is_slow(2));
     assert_eq!(led_by(&world, 1).len(), 4);
+}
+
+/// Leaves the node without leaderships, and the manager without its mark.
+fn relieve_and_forget(world: &mut World, node: u32) {
+    world.slow_disks.insert(node);
+    pass(world, 10_000);
+    assert_eq!(led_by(world, node), [0; 0]);
+    world.observations.set_slow_mark(node, None);
+}
+
+#[test]
+fn leader_returns_to_an_overloaded_home_so_that_balancing_can_start() {
+    let mut world = settled();
+    relieve_and_forget(&mut world, 2);
+    world.slow_cause = v1::SlowCause::Replies;
+    let ignored =
+        SlowMark::Ignored { at_least_until_ms: 0, may_displace: true, is_recovering: false };
+    world.observations.set_slow_mark(2, Some(ignored));
+    load(&mut world, &[2], 10);
+    assert!(!led_by(&world, 2).is_empty());
 }
