@@ -270,6 +270,14 @@ impl ObservedState {
         self.slow_cause(node).is_some()
     }
 
+    /// Whether the node is slow while another one is being relieved. It keeps its leaders, but gets no more.
+    ///
+    /// A node that is merely overloaded does get its own back, because the balancer waits for that.
+    pub(crate) fn is_slow_too(&self, state: &v1::ManagerState, node: u32) -> bool {
+        matches!(self.slow_mark(node), Some(SlowMark::Ignored { is_recovering: false, .. }))
+            && state.nodes.iter().any(|other| is_up(other) && self.is_slow(id_of(other)))
+    }
+
     pub(crate) fn slow_cause(&self, node: u32) -> Option<v1::SlowCause> {
         match self.slow_mark(node)? {
             SlowMark::Honoured { cause, .. } => Some(cause),

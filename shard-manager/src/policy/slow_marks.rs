@@ -95,7 +95,12 @@ fn is_overloaded(state: &v1::ManagerState, observed: &ObservedState, node: u32, 
     let Some(measured) = observed.meter.measurements(now.mono_ms) else { return false };
     let portions = Owners::leaders(state, now.group_ms).divide(&measured.rates);
     let Some(own) = portions.iter().find(|portion| portion.node == node) else { return false };
-    let marked =
-        portions.iter().filter(|it| it.node == node || observed.slow_mark(it.node).is_some());
+    let is_slow_now = |other| match observed.slow_mark(other) {
+        Some(
+            SlowMark::Honoured { is_recovering, .. } | SlowMark::Ignored { is_recovering, .. },
+        ) => !is_recovering,
+        None => false,
+    };
+    let marked = portions.iter().filter(|it| it.node == node || is_slow_now(it.node));
     own.amount > min_rate(state) && (own.is_above() || 2 * marked.count() > portions.len())
 }

@@ -276,7 +276,7 @@ impl View<'_> {
         let node = if is_pinned || record.pinned == leader.node && is_slow(leader.node) {
             record.pinned
         } else if !is_slow(record.home)
-            && !self.is_slow_too(record.home)
+            && !self.observations.is_slow_too(self.state, record.home)
             && self.can_lead(leader, record, record.home)
         {
             record.home

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1::{self, SlowCause};
 
 use super::view::View;
-use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation, SlowMark};
+use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation};
 use crate::stored::state::id_of;
 
 // These texts are part of the stored state and must never change: they identify notes that any release may have
@@ -27,24 +27,12 @@ impl View<'_> {
         let mut nodes: Vec<u32> = record.members.iter().map(|member| member.node).collect();
         nodes.retain(|node| {
             !self.observations.is_slow(*node)
-                && !self.is_slow_too(*node)
+                && !self.observations.is_slow_too(self.state, *node)
                 && self.can_lead(leader, record, *node)
         });
         let led = |node: u32| self.leaders.values().filter(|other| other.node == node).count();
         nodes.sort_by_cached_key(|node| (led(*node), *node));
         nodes
-    }
-
-    /// Whether the node's mark is ignored only because of another slow node. It keeps its leaders, but gets no more.
-    ///
-    /// An overloaded node does get its own back, because the balancer waits for that.
-    pub(super) fn is_slow_too(&self, node: u32) -> bool {
-        match self.observations.slow_mark(node) {
-            Some(SlowMark::Ignored { at_least_until_ms, is_recovering, .. }) => {
-                !is_recovering && self.now.mono_ms >= at_least_until_ms
-            }
-            _ => false,
-        }
     }
 
     /// Returns a note for each node whose report differs from its last note.

@@ -114,9 +114,11 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now, vers
                     !member.learner && !is_broken
                 })
         };
-        let home = Some(group.home).filter(|home| observed.slow_mark(*home).is_none());
+        let home = Some(group.home).filter(|home| !observed.is_slow(*home));
         let without_zones = || [group.pinned].into_iter().chain(home).find(can_lead);
         let wanted = preferred.get(&group.id).copied().or_else(without_zones);
+        let wanted =
+            wanted.filter(|node| *node == group.pinned || !observed.is_slow_too(state, *node));
         leaders.get(&group.id).is_some_and(|leader| wanted.is_none_or(|node| node == leader.node))
     };
     state.unfinished().next().is_none()

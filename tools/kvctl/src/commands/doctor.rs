@@ -18,7 +18,7 @@ use crate::output::{Answer, Table, numbers};
 
 pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
-lag, slow disks, slow or broken links, wrong clocks, low limits, full disks, expiring certificates, mixed
+lag, slow nodes, slow or broken links, wrong clocks, low limits, full disks, expiring certificates, mixed
 versions and poor placement. It shows the age of the backup log, and warns if it has fallen behind.
 It also advises when to add or drain a node, when sizes or loads are uneven, and when the shard count limits
 the cluster. Once the nodes have three days of history, it shows the growth per day and the days until the

@@ -180,7 +180,7 @@ fn recovered_node_yields_to_one_that_is_slow_now_but_they_do_not_take_turns() {
             world.change_manager();
         }
         world.recovering = [recovering].into();
-        pass(&mut world, 15_000);
+        load(&mut world, &[1, 2, 3], 25);
         assert_eq!([2, 3].map(|node| led_by(&world, node).is_empty()), [true, false]);
     }
 }
@@ -193,6 +193,7 @@ fn mark_for_reads_does_not_yield_and_no_leader_returns_to_a_second_slow_node() {
     world.slow_disks = [3].into();
     world.heartbeat(3);
     world.slow_disks.insert(2);
+    load(&mut world, &[1, 2, 3], 15);
     world.recovering.insert(3);
     pass(&mut world, 30_000);
     assert!(!world.observations.is_slow(2));
