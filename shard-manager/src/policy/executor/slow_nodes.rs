@@ -25,13 +25,17 @@ impl View<'_> {
         record: &v1::GroupRecord,
     ) -> Vec<u32> {
         let mut nodes: Vec<u32> = record.members.iter().map(|member| member.node).collect();
+        let is_slow_too = |node: u32| self.observations.is_slow_too(self.state, node);
+        // The load may explain another voter's mark, but not this leader's slow syncs or hung reads.
+        let cause = self.observations.slow_cause(leader.node);
+        let must_leave = matches!(cause, Some(SlowCause::Unspecified | SlowCause::HungReads));
         nodes.retain(|node| {
             !self.observations.is_slow(*node)
-                && !self.observations.is_slow_too(self.state, *node)
+                && (must_leave || !is_slow_too(*node))
                 && self.can_lead(leader, record, *node)
         });
         let led = |node: u32| self.leaders.values().filter(|other| other.node == node).count();
-        nodes.sort_by_cached_key(|node| (led(*node), *node));
+        nodes.sort_by_cached_key(|node| (is_slow_too(*node), led(*node), *node));
         nodes
     }
 

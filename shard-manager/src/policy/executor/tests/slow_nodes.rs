@@ -219,3 +219,13 @@ fn leader_returns_to_an_overloaded_home_so_that_balancing_can_start() {
     load(&mut world, &[2], 10);
     assert!(!led_by(&world, 2).is_empty());
 }
+
+#[test]
+fn leaders_leave_slow_syncs_even_if_all_other_voters_reply_late() {
+    let mut world = settled();
+    world.slow_cause = v1::SlowCause::Replies;
+    world.slow_disks.extend(1..=3);
+    world.slow_syncs.insert(1);
+    pass(&mut world, 10_000);
+    assert_eq!(led_by(&world, 1), [0; 0]);
+}

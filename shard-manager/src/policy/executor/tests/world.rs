@@ -99,6 +99,8 @@ pub struct World {
     pub slow_disks: BTreeSet<u32>,
     /// The cause that they give.
     pub slow_cause: v1::SlowCause,
+    /// Those that report slow syncs instead.
+    pub slow_syncs: BTreeSet<u32>,
     pub recovering: BTreeSet<u32>,
     /// Nodes whose replicas report a full disk.
     pub full_disks: BTreeSet<u32>,
@@ -154,6 +156,7 @@ impl World {
             broken_links: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
             slow_cause: v1::SlowCause::Unspecified,
+            slow_syncs: BTreeSet::new(),
             recovering: BTreeSet::new(),
             full_disks: BTreeSet::new(),
             space: BTreeMap::new(),
@@ -424,7 +427,7 @@ impl World {
                 era,
                 manager_incarnation: self.state.incarnation,
                 has_slow_disk: self.slow_disks.contains(&id),
-                slow_cause: self.slow_cause.into(),
+                slow_cause: if self.slow_syncs.contains(&id) { 0 } else { self.slow_cause.into() },
                 is_recovering: self.recovering.contains(&id),
                 space: self.space.get(&id).copied(),
                 ..Default::default()
