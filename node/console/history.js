@@ -3,9 +3,6 @@
 import { UNKNOWN, clock, colour, html, percent } from "./dom.js";
 import { heading, muted } from "./panels.js";
 
-// The manager's stored text cannot change, although such a node may go on leading.
-const wording = ({ what }) => what.replace("avoids leadership because", "asks not to lead because");
-
 const KINDS = {
   failover: "Failover",
   transfer: "Transfer",
@@ -84,7 +81,7 @@ export function timeline({ events, at_ms }, groups, hasRoutine) {
         clock(event.at_ms),
       ),
       html("b", { class: `kind ${event.kind}` }, KINDS[event.kind]),
-      html("span", { title: wording(event) }, named(wording(event)), " ", html("small", {}, event.why)),
+      html("span", { title: event.what }, named(event.what), " ", html("small", {}, event.why)),
     );
   return [heading("Timeline", "newest first"), html("ul", { class: "events" }, listed.map(item))];
 }

@@ -270,7 +270,8 @@ impl ObservedState {
         self.slow_cause(node).is_some()
     }
 
-    /// Whether the node is slow while another one is being relieved. It keeps its leaders, but gets no more.
+    /// Whether the node is slow while another one is being relieved. It keeps its leaders, and gets more only as a
+    /// last resort.
     ///
     /// A node that is merely overloaded does get its own back, because the balancer waits for that.
     pub(crate) fn is_slow_too(&self, state: &v1::ManagerState, node: u32) -> bool {

@@ -247,6 +247,7 @@ impl View<'_> {
                 !is_caught_up(report, **member),
                 draining,
                 self.observations.is_slow(member.node),
+                self.observations.is_slow_too(self.state, member.node),
                 self.rank(record.id, member.node),
                 member.node != preferred,
                 u64::MAX - member.matched,

@@ -12,7 +12,7 @@ use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation};
 use crate::stored::state::id_of;
 
 // These texts are part of the stored state and must never change: they identify notes that any release may have
-// recorded.
+// recorded. Only releases up to 0.1.6 record the first, which is wrong while the node still leads.
 const SLOW: &str = "avoids leadership because its disk is slow";
 const ASKS: &str = "asks not to lead because it is slow";
 const RECOVERED: &str = "accepts leadership again";
@@ -25,17 +25,18 @@ impl View<'_> {
         record: &v1::GroupRecord,
     ) -> Vec<u32> {
         let mut nodes: Vec<u32> = record.members.iter().map(|member| member.node).collect();
-        let is_slow_too = |node: u32| self.observations.is_slow_too(self.state, node);
-        // The load may explain another voter's mark, but not this leader's slow syncs or hung reads.
-        let cause = self.observations.slow_cause(leader.node);
-        let must_leave = matches!(cause, Some(SlowCause::Unspecified | SlowCause::HungReads));
         nodes.retain(|node| {
-            !self.observations.is_slow(*node)
-                && (must_leave || !is_slow_too(*node))
-                && self.can_lead(leader, record, *node)
+            !self.observations.is_slow(*node) && self.can_lead(leader, record, *node)
         });
+        let is_fast = |node: &u32| !self.observations.is_slow_too(self.state, *node);
+        // The load may explain the marks of all other voters, but not this leader's slow syncs.
+        let syncs_slowly =
+            self.observations.slow_cause(leader.node) == Some(SlowCause::Unspecified);
+        if !syncs_slowly || nodes.iter().any(is_fast) {
+            nodes.retain(is_fast);
+        }
         let led = |node: u32| self.leaders.values().filter(|other| other.node == node).count();
-        nodes.sort_by_cached_key(|node| (is_slow_too(*node), led(*node), *node));
+        nodes.sort_by_cached_key(|node| (led(*node), *node));
         nodes
     }
 
@@ -63,7 +64,7 @@ impl View<'_> {
             }
             let (what, why) = match self.observations.slow_cause(node) {
                 Some(SlowCause::Unspecified) => (
-                    SLOW,
+                    ASKS,
                     "its log syncs take much longer than those of its peers; run `kvctl doctor`",
                 ),
                 Some(SlowCause::Replies) => {

@@ -456,11 +456,7 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
 
 /// Formats decisions, one per line.
 pub fn decisions_lines(decisions: &[DecisionView], names: &GroupNames) -> String {
-    let line = |decision: &DecisionView| {
-        // The stored text cannot change, although such a node may go on leading.
-        let what = decision.what.replace("avoids leadership because", "asks not to lead because");
-        format!("{what}: {}\n", decision.why)
-    };
+    let line = |decision: &DecisionView| format!("{}: {}\n", decision.what, decision.why);
     names.shorten(&decisions.iter().map(line).collect::<String>())
 }
 

@@ -36,7 +36,7 @@ fn slow_node_hands_over_every_leadership_until_it_recovers_even_if_the_manager_c
     assert_eq!(
         notes.map(|note| note.what.clone()).collect::<Vec<_>>(),
         [
-            format!("node {node} avoids leadership because its disk is slow"),
+            format!("node {node} asks not to lead because it is slow"),
             format!("node {node} accepts leadership again")
         ]
     );
@@ -136,15 +136,20 @@ fn overloaded_node_keeps_its_leaders_unless_it_hangs_and_load_does_not_bring_the
     }
 }
 
+fn with_nodes_1_and_2_in_the_leader_zone() -> World {
+    let mut world = World::new(3, 6);
+    for (node, zone) in world.state.nodes.iter_mut().zip(["a", "a", "b"]) {
+        node.info.as_mut().unwrap().zone = zone.to_owned();
+    }
+    world.state.leader_zones = vec!["a".to_owned()];
+    world.slow_cause = v1::SlowCause::Replies;
+    world
+}
+
 #[test]
 fn busy_node_in_the_leader_zone_is_relieved_unless_the_whole_zone_is_slow() {
     for (slow, leads) in [(vec![1], false), (vec![1, 2], true)] {
-        let mut world = World::new(3, 6);
-        for (node, zone) in world.state.nodes.iter_mut().zip(["a", "a", "b"]) {
-            node.info.as_mut().unwrap().zone = zone.to_owned();
-        }
-        world.state.leader_zones = vec!["a".to_owned()];
-        world.slow_cause = v1::SlowCause::Replies;
+        let mut world = with_nodes_1_and_2_in_the_leader_zone();
         load(&mut world, &[1, 2, 3], 15);
         for node in slow {
             world.slow_disks.insert(node);
@@ -228,4 +233,16 @@ fn leaders_leave_slow_syncs_even_if_all_other_voters_reply_late() {
     world.slow_syncs.insert(1);
     pass(&mut world, 10_000);
     assert_eq!(led_by(&world, 1), [0; 0]);
+}
+
+#[test]
+fn leaders_that_leave_slow_syncs_prefer_another_zone_to_a_voter_that_replies_late() {
+    let mut world = with_nodes_1_and_2_in_the_leader_zone();
+    pass(&mut world, 20_000);
+    let groups = led_by(&world, 1);
+    assert!(!groups.is_empty());
+    world.slow_disks.extend([1, 2]);
+    world.slow_syncs.insert(1);
+    pass(&mut world, 20_000);
+    assert_eq!(led_by(&world, 3), groups);
 }
