@@ -111,10 +111,17 @@ impl Speeds {
         &self.recent
     }
 
-    pub fn end_second(&mut self, now: BootTime) {
+    /// Ends a second that must not count against this node. Its peers still learn of its delay, or they would take
+    /// that for their own.
+    pub fn skip_second(&mut self, now: BootTime) -> Speed {
         self.reports.retain(|_, it| now.since(it.at) <= KEPT_FOR);
         let speed = self.compare(now).unwrap_or_default();
         self.own.delay_us = speed.reply_delay.own_us;
+        speed
+    }
+
+    pub fn end_second(&mut self, now: BootTime) {
+        let speed = self.skip_second(now);
         if self.recent.len() == KEPT_SECONDS {
             self.recent.pop_front();
         }
@@ -190,6 +197,16 @@ mod tests {
             }
             assert_eq!(speeds.own.delay_us, expected_us);
         }
+    }
+
+    #[test]
+    fn skipped_second_is_reported_to_the_peers_but_not_judged() {
+        let mut speeds = Speeds::default();
+        let report = v1::SpeedReport { receiver_delay_us: 40_000, ..Default::default() };
+        speeds.record_ping(NodeId(1), Some(report), BootTime(0));
+        speeds.skip_second(BootTime(0));
+        assert_eq!(speeds.own.delay_us, 40_000);
+        assert!(speeds.recent().is_empty());
     }
 
     #[test]

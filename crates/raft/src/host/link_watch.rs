@@ -86,6 +86,8 @@ impl LinkWatch {
         speeds.record_lookups(lookups.mean_us, lookups.pending_s);
         if is_caught_up || is_leader || !speeds.recent().is_empty() {
             speeds.end_second(self.env.clock.boot());
+        } else {
+            speeds.skip_second(self.env.clock.boot());
         }
     }
 
