@@ -67,6 +67,14 @@ def test_reads_avoid_a_slow_node_until_it_recovers(
         assert slow.calls == [method] * 2
 
 
+def test_a_long_scan_does_not_divert_lookups(cluster: Cluster, slow: Proxy, clock: Clock) -> None:
+    with annulus.connect([slow.endpoint, cluster.endpoints[1]], timeout=PATIENCE, forwarding=True) as client:
+        slow.rules["Scan"] = clock.stall
+        READS["Scan"](client)
+        READS["MultiGet"](client)
+        assert slow.calls[-2:] == ["Scan", "MultiGet"]
+
+
 def test_a_slow_endpoint_is_preferred_to_a_failed_one(cluster: Cluster, slow: Proxy, clock: Clock) -> None:
     with proxy_to(cluster.endpoints[1]) as broken, annulus.connect([slow.endpoint, broken.endpoint]) as client:
         slow.rules["MultiGet"] = clock.stall

@@ -77,7 +77,8 @@ impl Call for Forwarded {
     const REPORTS_UNKNOWN_OUTCOME: bool = true;
 
     fn selector(&self, turn: usize) -> Selector {
-        selector_for(&self.header.consistency, turn)
+        let selector = selector_for(&self.header.consistency, turn);
+        if matches!(self.message, Message::ScanSlices(_)) { selector.for_scan() } else { selector }
     }
 
     fn header(&self, own: Header) -> Header {
@@ -99,5 +100,25 @@ impl Call for Forwarded {
 
     fn receipt((_, receipt): &Self::Output) -> &Receipt {
         receipt
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::Consistency;
+
+    use super::*;
+    use crate::routes::ReadKind;
+
+    #[test]
+    fn forwarded_scan_does_not_count_as_a_lookup() {
+        for (message, kind) in [
+            (Message::Get(v1::GetRequest::default()), ReadKind::Lookup),
+            (Message::ScanSlices(v1::ScanSlicesRequest::default()), ReadKind::Scan),
+        ] {
+            let header = Header { consistency: Consistency::Any, ..Header::default() };
+            let call = Forwarded { header, op: None, message };
+            assert_eq!(call.selector(0).balanced_kind(), Some(kind));
+        }
     }
 }

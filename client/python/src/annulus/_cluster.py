@@ -292,7 +292,8 @@ class Cluster:
                 limit, endpoint = retry.limit() / 2, self.endpoints.current.channels[0]
                 result = await router.attempt(node, method, request, reply, limit, self._bearer.metadata(), endpoint)
                 if replica:
-                    self.endpoints.stalls.record(replica, method, start, now(), is_served=type(result) is reply)
+                    is_served = type(result) is reply
+                    self.endpoints.stalls(method).record(replica, method, start, now(), is_served=is_served)
             if type(result) is not reply:
                 retry.spent = min(now() - start, retry.limit() / 2)
                 if isinstance(result, PreconditionFailed):
@@ -379,7 +380,7 @@ class Cluster:
                 self.endpoints.fail_over(endpoint)
             raise
         finally:
-            self.endpoints.stalls.record(endpoint.address, method, start, now(), is_served=answer is not None)
+            self.endpoints.stalls(method).record(endpoint.address, method, start, now(), is_served=answer is not None)
             await self.endpoints.release(channel, user)
 
 

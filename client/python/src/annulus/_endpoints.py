@@ -54,7 +54,8 @@ class Endpoints:
         self.active = self.given
         """The endpoints that take turns, which always include `current`."""
         self.current = self.given[0]
-        self.stalls = Stalls()
+        self._stalls = Stalls()
+        self._scan_stalls = Stalls()
         self._failures = itertools.count(1)
         self._runtime = runtime
         self._tls = tls
@@ -72,22 +73,26 @@ class Endpoints:
         """The active endpoints, starting with those that have gone longest without a failure."""
         return sorted(self.active, key=lambda it: it.last_failure)
 
+    def stalls(self, method: str) -> Stalls:
+        """Scans have their own sums, because one long scan would keep all other calls away from a healthy address."""
+        return self._scan_stalls if method == "Kv/Scan" else self._stalls
+
     def choose(self, method: str) -> Endpoint:
         """The endpoint of the next attempt: the current one, or another while that is slow."""
         chosen, time = self.current, now()
-        if self.stalls.is_suspect(chosen.address, time):
+        stalls = self.stalls(method)
+        if stalls.is_suspect(chosen.address, time):
             for other in self.in_turn():
-                is_trusted = time > other.failed_at + _DISTRUST_S and self.stalls.may_try(other.address, method)
-                if is_trusted and self.stalls.is_slower(chosen.address, other.address, time):
+                is_trusted = time > other.failed_at + _DISTRUST_S and stalls.may_try(other.address, method)
+                if is_trusted and stalls.is_slower(chosen.address, other.address, time):
                     chosen = other
         return chosen
 
     def should_bypass(self, replica: str, method: str) -> bool:
         """Whether the address `replica` is so slow that its reads should go to an endpoint."""
         time = now()
-        return self.stalls.is_suspect(replica, time) and self.stalls.is_slower(
-            replica, self.choose(method).address, time
-        )
+        stalls = self.stalls(method)
+        return stalls.is_suspect(replica, time) and stalls.is_slower(replica, self.choose(method).address, time)
 
     def fail_over(self, failed: Endpoint) -> None:
         with self._mutex:
