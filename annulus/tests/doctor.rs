@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{channel, kvctl_at, program};
+use crate::support::{KVCTL, channel, decline_at_a_terminal, kvctl_at, program};
 
 const KEYS: f64 = 1_000.0;
 
@@ -159,6 +159,13 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
         .await
         .unwrap();
     }
+    wait_until("a drain warns before its prompt", READY, || async {
+        let drain = format!("{KVCTL} node drain 1 --endpoints {}", cluster.endpoint(1));
+        let shown = decline_at_a_terminal(&drain).await;
+        shown.split_once("[y/N]").is_some_and(|(before, _)| before.contains("writes. Node 2"))
+    })
+    .await
+    .unwrap();
 
     // The cluster is idle now, so node 2 must probe its disk to see it recover.
     delay_ms.store(0, Ordering::Relaxed);
@@ -174,7 +181,8 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
     assert!(repaired.elapsed() > Duration::from_secs(9), "no hold-off");
     wait_until("explain shows both decisions", READY, || async {
         let notes = kvctl_at(cluster, 1, "explain node 2").await.printed().to_string();
-        notes.contains("its disk is slow") && notes.contains("accepts leadership again")
+        notes.contains("its log syncs take much longer")
+            && notes.contains("accepts leadership again")
     })
     .await
     .unwrap();

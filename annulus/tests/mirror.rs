@@ -26,8 +26,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::recover::adopt;
 use crate::support::{
-    Finished, KVCTL, channel, connect, kvctl, kvctl_command, program, run, signal,
-    start_with_shards, with_default_signals,
+    Finished, KVCTL, channel, connect, decline_at_a_terminal, kvctl, kvctl_command, program,
+    signal, start_with_shards, with_default_signals,
 };
 
 const MIB: usize = 1024 * 1024;
@@ -227,11 +227,7 @@ async fn replaces_keys_after_a_reset_resumes_and_yields_to_its_successor() {
     assert!(preview.json()["keys"] == 1_100 && preview.json()["source_keys"] == 31, "{preview:?}");
     let (from, to) = (source.cluster.endpoint(1), target.cluster.endpoint(1));
     let reset = format!("{KVCTL} mirror --endpoints {from} --to {to} --prefix p/ --reset");
-    let mut terminal = std::process::Command::new("sh");
-    terminal.args(["-c", &format!("echo n | script -qc '{reset}' /dev/null")]);
-    // The user's own shell may be `nologin`.
-    terminal.env("SHELL", "/bin/sh");
-    let asked = run(terminal, READY).await.stdout;
+    let asked = decline_at_a_terminal(&reset).await;
     assert!(
         asked.contains("1100 keys in the target with the 31 keys in the source? [y/N]"),
         "{asked}"

@@ -124,6 +124,15 @@ pub async fn kvctl_at(cluster: &Cluster, node: u16, line: &str) -> Finished {
     run(kvctl_command(&[cluster.endpoint(node)], line.split(' ')), READY).await
 }
 
+/// Runs a command line at a terminal, answers its prompt with "n", and returns what the terminal showed.
+pub async fn decline_at_a_terminal(line: &str) -> String {
+    let mut terminal = std::process::Command::new("sh");
+    terminal.args(["-c", &format!("echo n | script -qc '{line}' /dev/null")]);
+    // The user's own shell may be `nologin`.
+    terminal.env("SHELL", "/bin/sh");
+    run(terminal, READY).await.stdout
+}
+
 /// A file stands in for the terminal, so this wrapper selects table output unless the command uses a pipe or `-o`. The
 /// long timeout is for slow machines.
 const SHELL: &str = r#"

@@ -3,6 +3,7 @@
 //! A quick check adds samples with [`Evidence::push`] until [`Evidence::is_conclusive`], with [`PAUSES`] between them.
 //! An idle, healthy cluster needs one sample, and a problem that may be brief needs a second of them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -11,7 +12,9 @@ use annulus_types::Error;
 use crate::cluster::{Baseline, Cluster};
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::{clocks, corruption, data, groups, links, nodes, panics, setup, transactions};
+use crate::{
+    clocks, corruption, data, groups, links, nodes, panics, setup, slowness, transactions,
+};
 
 /// A replica may trail its group for this long, and a group may take this long to change its leader.
 pub const GRACE: Duration = Duration::from_secs(1);
@@ -101,7 +104,7 @@ impl Evidence {
         (last.since(first) >= MIN_RATE_PERIOD).then_some(first)
     }
 
-    /// The problems in the latest sample: those that all samples show, and the others.
+    /// The problems that have lasted, and those in the latest sample that an earlier one does not show.
     pub(crate) fn findings(&self) -> Result<(Vec<Finding>, Vec<Finding>), Error> {
         let check = |sample| {
             let cluster = self.cluster_at(sample)?;
@@ -117,10 +120,28 @@ impl Evidence {
         };
         let mut seen = self.samples.iter().map(check).collect::<Result<Vec<_>, Error>>()?;
         let latest = seen.pop().unwrap_or_default();
-        Ok(latest.into_iter().partition(|finding| {
+        let (mut lasting, recent): (Vec<_>, Vec<_>) = latest.into_iter().partition(|finding| {
             !finding.is_new
                 && seen.iter().all(|earlier| earlier.iter().any(|it| it.is_same_problem(finding)))
-        }))
+        });
+        lasting.extend(self.self_reported()?);
+        Ok((lasting, recent))
+    }
+
+    /// A node that is slow or keeps crashing may miss any sample, so its newest reply decides.
+    fn self_reported(&self) -> Result<Vec<Finding>, Error> {
+        let mut findings = Vec::new();
+        let mut judged = BTreeSet::new();
+        for sample in self.samples.iter().rev() {
+            let cluster = self.cluster_at(sample)?;
+            for (id, node) in sample.all_measured() {
+                if judged.insert(id) {
+                    findings.extend(slowness::slow_node(sample, &cluster, id, node));
+                    findings.extend(nodes::crashes(id, node));
+                }
+            }
+        }
+        Ok(findings)
     }
 
     /// Measures lag against the latest sample that is a second older, or else against the first.

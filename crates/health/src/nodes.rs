@@ -8,7 +8,7 @@ use annulus_text::units::human_bytes;
 use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::{Sample, Space, percent};
-use crate::slowness::{leaderships, replies_late, slow_node};
+use crate::slowness::{leaderships, replies_late};
 use crate::storage::deferred_compaction;
 use crate::text::{age_text, millis, name_nodes};
 
@@ -31,9 +31,7 @@ const MIN_CRASHES: usize = 3;
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, node) in sample.all_measured() {
-        findings.extend(slow_node(sample, cluster, id, node));
         findings.extend(slow_disk(sample, cluster, id, node));
-        findings.extend(crashes(id, node));
         findings.extend(open_files(id, node));
     }
     findings.extend(sample.all_reported().filter_map(|(id, _)| full_disk(id, sample.space(id)?)));
@@ -94,7 +92,7 @@ fn slow_disk(
     })
 }
 
-fn crashes(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+pub(crate) fn crashes(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
     let count = node.crashes_at_ms.len();
     if count < MIN_CRASHES {
         return None;

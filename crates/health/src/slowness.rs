@@ -160,6 +160,18 @@ impl SlowNodes {
         Self(slow)
     }
 
+    /// Names the nodes that are running, but are missing from `measured`. The slowest nodes are among them.
+    pub fn unchecked<'a>(
+        measured: impl IntoIterator<Item = &'a v1::NodeDiagnostics>,
+        cluster: &Cluster<'_>,
+    ) -> Option<String> {
+        let mut missing: Vec<u32> = cluster.running_nodes().collect();
+        for info in measured.into_iter().flat_map(|node| &node.info) {
+            missing.retain(|id| *id != info.id);
+        }
+        (!missing.is_empty()).then(|| format!("{} did not answer in time", name_nodes(&missing)))
+    }
+
     /// The cause and its figure, if the node is slow.
     #[must_use]
     pub fn cause(&self, node: u32) -> Option<&str> {

@@ -49,7 +49,7 @@ pub mod ring;
 pub mod scan;
 pub mod settings;
 pub mod shortages;
-mod slow_nodes;
+pub mod slow_nodes;
 pub mod status;
 pub mod txn;
 pub mod unlock;

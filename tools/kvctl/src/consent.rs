@@ -23,6 +23,13 @@ pub struct Consent {
     pub yes: bool,
 }
 
+impl Consent {
+    #[must_use]
+    pub fn needs_prompt(&self) -> bool {
+        !self.dry_run && !self.yes
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Proceed,
@@ -31,7 +38,7 @@ enum Verdict {
 }
 
 fn decide(consent: &Consent, can_prompt: bool) -> Verdict {
-    if consent.dry_run || consent.yes {
+    if !consent.needs_prompt() {
         Verdict::Proceed
     } else if can_prompt {
         Verdict::Prompt

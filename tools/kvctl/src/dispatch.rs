@@ -7,8 +7,8 @@ use crate::cli::{Action, Cli};
 use crate::commands::{
     append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
     explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
-    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade,
-    verify, version, watch, what_if,
+    put, quota, rebalance, recover, restore, ring, scan, settings, slow_nodes, status, txn, unlock,
+    upgrade, verify, version, watch, what_if,
 };
 use crate::context::Context;
 use crate::output::{Answer, Format, notice};
@@ -30,10 +30,14 @@ pub async fn execute(
     }
     // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
     // any amount of time.
-    if let (Some(flags), Some(change)) = (properties.consent, cli.action.change()?)
-        && !consent::ask(flags, terminal, &change.to_string()).await?
-    {
-        return Ok(consent::declined());
+    if let (Some(flags), Some(change)) = (properties.consent, cli.action.change()?) {
+        if terminal && flags.needs_prompt() {
+            let context = Context::new(&cli.global, format, None, commit)?;
+            Box::pin(slow_nodes::warn_before_prompt(&context, &change)).await;
+        }
+        if !consent::ask(flags, terminal, &change.to_string()).await? {
+            return Ok(consent::declined());
+        }
     }
     let input = input::read(properties.input).await?;
     let context = Context::new(&cli.global, format, input, commit)?;

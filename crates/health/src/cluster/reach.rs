@@ -38,6 +38,12 @@ impl Cluster<'_> {
         !self.nodes.contains_key(&node) && self.is_heard(node)
     }
 
+    /// The nodes that have reported, or that another node hears.
+    pub(crate) fn running_nodes(&self) -> impl Iterator<Item = u32> {
+        let ids = self.table.nodes.iter().map(|info| info.id);
+        ids.filter(|id| self.nodes.contains_key(id) || self.is_heard(*id))
+    }
+
     /// Whether the reports come from at most half of the nodes, without the manager. The others may be serving.
     pub(crate) fn may_be_cut_off(&self) -> bool {
         !self.has_manager_leader() && 2 * self.nodes.len() <= self.table.nodes.len()

@@ -68,7 +68,7 @@ fn starved_node_gets_no_advice_to_replace_its_disk() {
         slow_down(sample, 2, SlowCause::Replies);
         sample.diagnostics.nodes[1].sync = syncs_in(80);
     });
-    assert_eq!(summary(&seen), "slow-node 2, slow-disk 2");
+    assert_eq!(summary(&seen), "slow-disk 2, slow-node 2");
     assert!(!text(&seen).contains("faster disk"), "{}", text(&seen));
 }
 
@@ -100,4 +100,32 @@ fn warning_is_given_only_if_a_remaining_majority_needs_the_slow_node() {
 fn third_crash_is_a_finding() {
     assert_eq!(on_node_2(|node| node.crashes_at_ms = vec![DAY_MS; 2]), "");
     assert_eq!(on_node_2(|node| node.crashes_at_ms = vec![DAY_MS; 3]), "node-crashing 2");
+}
+
+#[test]
+fn node_that_misses_samples_is_judged_by_its_newest_reply() {
+    for missed in 0..4 {
+        let mut seen = evidence(3, |sample| {
+            slow_down(sample, 2, SlowCause::Replies);
+            sample.diagnostics.nodes[1].crashes_at_ms = vec![DAY_MS; 3];
+        });
+        seen.samples[missed].diagnostics.nodes.remove(1);
+        assert_eq!(summary(&seen), "slow-node 2, node-crashing 2", "without sample {missed}");
+    }
+    let mut seen = evidence(3, |_| {});
+    slow_down(&mut seen.samples[2], 2, SlowCause::Replies);
+    assert_eq!(summary(&seen), "");
+}
+
+#[test]
+fn running_node_without_measurements_is_not_taken_for_fast() {
+    let mut sample = sample(3, 0);
+    let unchecked = |sample: &Sample| {
+        SlowNodes::unchecked(&sample.diagnostics.nodes, &Cluster::new(&sample.status).unwrap())
+    };
+    assert_eq!(unchecked(&sample), None);
+    sample.diagnostics.nodes.pop();
+    assert_eq!(unchecked(&sample).unwrap(), "node 3 did not answer in time");
+    sample.status.nodes.pop();
+    assert_eq!(unchecked(&sample), None, "node 3 is down");
 }

@@ -64,10 +64,15 @@ pub async fn submit_change_with(
     let names = names(context, client).await;
     let budget = if consent.dry_run { context.budget() } else { context.mutation_budget() };
     let admin = client.admin().deadline(budget);
-    let (reply, warning) = tokio::join!(
-        Box::pin(change.submit(client, &admin, consent.dry_run)),
-        Box::pin(slow_nodes::warning_for(client, budget, change)),
-    );
+    let warning = async {
+        // The user has read it before the prompt.
+        if consent.needs_prompt() {
+            return None;
+        }
+        slow_nodes::warning_for(client, budget, change).await
+    };
+    let submitted = change.submit(client, &admin, consent.dry_run);
+    let (reply, warning) = tokio::join!(Box::pin(submitted), Box::pin(warning));
     let reply = reply.map_err(|mut error| {
         if let ErrorKind::BadRequest { message, .. } = &mut error.kind {
             *message = names.shorten(message);

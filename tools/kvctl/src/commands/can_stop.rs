@@ -91,7 +91,10 @@ async fn check(client: &Client, node: u32, limit: Duration) -> Result<CanStopVie
         }
     }
     if !unprobed.is_empty() {
-        skipped.push(format!("hung disks (no measurements from nodes {})", commas(unprobed)));
+        skipped.push(format!(
+            "hung disks and slow nodes (no measurements from nodes {})",
+            commas(unprobed)
+        ));
     }
     let cluster = evidence.cluster()?;
     let blockers = cluster.blockers(node, &hung)?;

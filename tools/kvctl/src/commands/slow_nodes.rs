@@ -2,6 +2,7 @@
 //!
 //! A warning never changes a command's result, not even if the cluster does not answer in time.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use annulus_client::{Client, Error};
@@ -10,6 +11,8 @@ use annulus_proto::v1::node_change::Change;
 use tokio::time::timeout;
 
 use crate::commands::change::AdminChange;
+use crate::consent;
+use crate::context::Context;
 
 /// A node waits about 1 s for another that does not respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,7 +26,9 @@ pub async fn check(
     let admin = client.admin();
     let checking = async {
         let (status, measured) = tokio::try_join!(client.status(false), admin.diagnostics(false))?;
-        Ok(rule(&SlowNodes::of(&measured.nodes), &Cluster::new(&status)?))
+        let cluster = Cluster::new(&status)?;
+        let warning = rule(&SlowNodes::of(&measured.nodes), &cluster);
+        Ok(warning.or_else(|| SlowNodes::unchecked(&measured.nodes, &cluster).map(unchecked)))
     };
     or_unchecked(timeout(TIMEOUT.min(budget / 2), Box::pin(checking)).await.ok())
 }
@@ -35,7 +40,24 @@ fn or_unchecked(outcome: Option<Result<Option<String>, Error>>) -> Option<String
         Some(Err(error)) => error.to_string(),
         None => "the cluster did not answer in time".to_owned(),
     };
-    Some(format!("slow nodes were not checked: {why}"))
+    Some(unchecked(why))
+}
+
+fn unchecked(why: impl Display) -> String {
+    format!("slow nodes were not checked: {why}")
+}
+
+/// Prints the warning for a change that the user is about to confirm.
+pub async fn warn_before_prompt(context: &Context, change: &AdminChange) {
+    if !matches!(change, AdminChange::Node(_, Change::Draining(true)) | AdminChange::Leader(..)) {
+        return;
+    }
+    let warning = match context.connect().await {
+        Ok(client) => warning_for(&client, context.limit, change).await,
+        Err(error) => Some(unchecked(error)),
+    };
+    // Without a terminal there is no prompt either.
+    let _ = consent::warn(warning.as_slice());
 }
 
 /// A removal needs no warning, because only a node without replicas can be removed.
