@@ -2,7 +2,7 @@
 //!
 //! Paced callers use all shards, and each waits for its reply, so one slow leader lowers the rate of all. The victim is
 //! first slow, and is then killed to measure the baseline on the same cluster. `verdict` compares the two. The run also
-//! fails if a write is lost, the victim exits, or a disk fault has delayed nothing.
+//! fails if a write is lost, the victim exits, a disk fault has delayed nothing, or `kvctl doctor` omits the cause.
 
 mod verdict;
 
@@ -23,6 +23,7 @@ use crate::faults::{nodes, packet_loss};
 use crate::load::{Load, Op, Spec};
 use crate::network::FaultyNetwork;
 use crate::process::ticker;
+use crate::secure::Operator;
 
 const CALLERS: u64 = 4;
 const PACE_MS: u64 = 20;
@@ -75,6 +76,8 @@ async fn measure(cluster: &mut Cluster, rig: &Rig, spec: Spec, length_s: u64) ->
     load.wait_for_ops(5 * OFFERED_PER_S).await?;
     place_leaders(cluster, &client).await?;
     let mut leaders = LeaderWatch::connect(cluster).await?;
+    let kvctl = Operator::new(cluster.program(), cluster, Vec::new());
+    let mut is_diagnosed = false;
 
     rig.inject(cluster)?;
     if has_delay {
@@ -84,7 +87,13 @@ async fn measure(cluster: &mut Cluster, rig: &Rig, spec: Spec, length_s: u64) ->
         seconds = count_calls(&load, length_s) => seconds,
         Err(error) = Box::pin(leaders.run()) => return Err(error),
         Err(error) = sustain(cluster, rig.fault) => return Err(error),
+        Err(error) = async {
+            await_finding(&kvctl, rig.fault).await?;
+            is_diagnosed = true;
+            std::future::pending::<Result<Infallible>>().await
+        } => return Err(error),
     };
+    ensure!(is_diagnosed, "kvctl doctor did not name node {VICTIM} with its cause");
     ensure!(cluster.exit_status(VICTIM)?.is_none(), "node {VICTIM} exited while it was slow");
     cluster.kill(VICTIM)?;
     sleep(FAILOVER).await;
@@ -98,6 +107,29 @@ async fn sustain(cluster: &mut Cluster, fault: Fault) -> Result<Infallible> {
         Fault::StarvedNode => nodes::starve(cluster, VICTIM).await,
         Fault::PacketLoss => packet_loss::inject(cluster, VICTIM, LOST_SHARE).await,
         _ => std::future::pending().await,
+    }
+}
+
+/// Runs `kvctl doctor` until it names the victim and the cause.
+async fn await_finding(kvctl: &Operator, fault: Fault) -> Result<()> {
+    let cause = match fault {
+        Fault::SlowReads => "read",
+        Fault::HungReads => "has hung for",
+        Fault::SlowSyncs => "to sync its log",
+        _ => "late",
+    };
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let output = kvctl.attempt("doctor -o json").await?;
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        for finding in report["findings"].as_array().into_iter().flatten() {
+            let problem = finding["problem"].as_str().unwrap_or_default();
+            let is_slow = finding["check"] == "slow-node" || finding["check"] == "slow-disk";
+            if is_slow && finding["node"] == VICTIM && problem.contains(cause) {
+                println!("  kvctl doctor: {problem}");
+                return Ok(());
+            }
+        }
     }
 }
 
