@@ -120,12 +120,11 @@ impl Evidence {
         };
         let mut seen = self.samples.iter().map(check).collect::<Result<Vec<_>, Error>>()?;
         let latest = seen.pop().unwrap_or_default();
-        let (mut lasting, recent): (Vec<_>, Vec<_>) = latest.into_iter().partition(|finding| {
+        let (lasting, recent): (Vec<_>, Vec<_>) = latest.into_iter().partition(|finding| {
             !finding.is_new
                 && seen.iter().all(|earlier| earlier.iter().any(|it| it.is_same_problem(finding)))
         });
-        lasting.extend(self.self_reported()?);
-        Ok((lasting, recent))
+        Ok(([self.self_reported()?, lasting].concat(), recent))
     }
 
     /// A node that is slow or keeps crashing may miss any sample, so its newest reply decides.

@@ -83,6 +83,12 @@ impl Context {
         })
     }
 
+    /// Starts the timeout anew, and forgets any client. The credentials are kept.
+    pub fn restart(&mut self) {
+        self.started_us = self.clock.monotonic_us();
+        self.client.take();
+    }
+
     /// Connects to the cluster. Nothing has been sent yet, so every error reports that nothing was applied.
     pub async fn connect(&self) -> Result<Client, Error> {
         self.connect_with(self.budget()).await

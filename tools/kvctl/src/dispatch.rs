@@ -28,19 +28,19 @@ pub async fn execute(
     if cli.global.explain {
         stages::check(&cli.action)?;
     }
+    let mut context = Context::new(&cli.global, format, None, commit)?;
     // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
     // any amount of time.
     if let (Some(flags), Some(change)) = (properties.consent, cli.action.change()?) {
         if terminal && flags.needs_prompt() {
-            let context = Context::new(&cli.global, format, None, commit)?;
-            Box::pin(slow_nodes::warn_before_prompt(&context, &change)).await;
+            Box::pin(slow_nodes::warn_before_prompt(&context, &change)).await?;
         }
         if !consent::ask(flags, terminal, &change.to_string()).await? {
             return Ok(consent::declined());
         }
     }
-    let input = input::read(properties.input).await?;
-    let context = Context::new(&cli.global, format, input, commit)?;
+    context.input = input::read(properties.input).await?;
+    context.restart();
     let done = bounded(&context, &cli.action).await;
     let shown = |error: &Error| match cli.action.looked_up() {
         Some(op) => errors::in_doubt(error.clone(), op),

@@ -68,7 +68,7 @@ fn starved_node_gets_no_advice_to_replace_its_disk() {
         slow_down(sample, 2, SlowCause::Replies);
         sample.diagnostics.nodes[1].sync = syncs_in(80);
     });
-    assert_eq!(summary(&seen), "slow-disk 2, slow-node 2");
+    assert_eq!(summary(&seen), "slow-node 2, slow-disk 2");
     assert!(!text(&seen).contains("faster disk"), "{}", text(&seen));
 }
 

@@ -48,16 +48,13 @@ fn unchecked(why: impl Display) -> String {
 }
 
 /// Prints the warning for a change that the user is about to confirm.
-pub async fn warn_before_prompt(context: &Context, change: &AdminChange) {
-    if !matches!(change, AdminChange::Node(_, Change::Draining(true)) | AdminChange::Leader(..)) {
-        return;
+pub async fn warn_before_prompt(context: &Context, change: &AdminChange) -> Result<(), Error> {
+    if matches!(change, AdminChange::Node(_, Change::Draining(true)) | AdminChange::Leader(..)) {
+        let warning = warning_for(&context.connect().await?, context.limit, change).await;
+        // Without a terminal there is no prompt either.
+        let _ = consent::warn(warning.as_slice());
     }
-    let warning = match context.connect().await {
-        Ok(client) => warning_for(&client, context.limit, change).await,
-        Err(error) => Some(unchecked(error)),
-    };
-    // Without a terminal there is no prompt either.
-    let _ = consent::warn(warning.as_slice());
+    Ok(())
 }
 
 /// A removal needs no warning, because only a node without replicas can be removed.

@@ -38,3 +38,13 @@ fn endpoints_are_trimmed_and_invalid_options_are_rejected() {
     assert!(context("kvctl --hex get k --base64 --endpoints a:1").is_err());
     assert!(context("kvctl get k --endpoints ,").is_err());
 }
+
+#[tokio::test]
+async fn restart_renews_the_timeout_but_does_not_read_the_credentials_again() {
+    let mut context = context("kvctl --endpoints a:1 --ca used-up-pipe node drain 1").unwrap();
+    context.builder = OnceCell::new_with(Some(Client::builder()));
+    context.started_us = u64::MAX;
+    context.restart();
+    assert!(context.started_us <= context.clock.monotonic_us());
+    assert!(context.builder().await.is_ok());
+}
