@@ -63,6 +63,19 @@ def test_concurrent_calls_share_a_pipeline_per_leader(proxy: Proxy, nodes: list[
     asyncio.run(main())
 
 
+def test_a_new_writer_is_opened_at_the_leader(proxy: Proxy, nodes: list[Proxy]) -> None:
+    async def main() -> None:
+        async with routed(proxy) as client:
+            client._writers._writers.clear()
+            proxy.calls.clear()
+            nodes[0].calls.clear()
+            await client.put(KEYS[0], "again")
+            assert "OpenWriter" in nodes[0].calls
+            assert "OpenWriter" not in proxy.calls
+
+    asyncio.run(main())
+
+
 def test_a_bad_call_fails_alone(proxy: Proxy, nodes: list[Proxy]) -> None:
     async def main() -> None:
         async with routed(proxy) as client, client.lock("{alone}/lock") as lock:

@@ -14,7 +14,7 @@ from . import _pb as pb
 from ._errors import OutcomeUnknown, from_detail
 from ._runtime import Slot, now
 
-_FIELDS = {
+FIELDS = {
     "Kv/Get": "get",
     "Kv/Put": "put",
     "Kv/Cas": "cas",
@@ -42,7 +42,7 @@ class Pipeline:
 
     def add(self, method: str, request: Any, size: int, deadline: float, slot: Slot) -> bool:
         """Returns whether there is room for another call."""
-        self._calls.append((_FIELDS[method], request, slot))
+        self._calls.append((FIELDS[method], request, slot))
         self._bytes += size
         if deadline < self.deadline:
             self.deadline = deadline

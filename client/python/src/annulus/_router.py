@@ -24,7 +24,7 @@ import grpc
 
 from . import _pb as pb
 from ._errors import Closed, OutcomeUnknown, Unauthenticated, Unavailable, WrongCluster, from_rpc
-from ._pipeline import MAX_CALL_BYTES, Pipeline
+from ._pipeline import FIELDS, MAX_CALL_BYTES, Pipeline
 from ._runtime import Runtime, Signal, Slot, Work, now
 
 Metadata = tuple[tuple[str, str], ...]
@@ -145,7 +145,7 @@ class Router:
             if not link.is_up and not link.first_probe:
                 return None
         is_busy = len(self.calls) > self._runtime.unary_calls * len(self._links)
-        if is_busy and (size := request.ByteSize()) <= MAX_CALL_BYTES:
+        if is_busy and method in FIELDS and (size := request.ByteSize()) <= MAX_CALL_BYTES:
             slot = self._join(link, method, request, size, limit, metadata)
             result = await slot if slot else None
         else:

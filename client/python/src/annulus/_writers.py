@@ -147,7 +147,7 @@ class Writers:
             if opening is own:
                 try:
                     request = pb.OpenWriterRequest(token=token)
-                    opened = await self._cluster.call("Kv/OpenWriter", request, pb.OpenWriterReply, retry)
+                    opened = await self._cluster.route(token, "Kv/OpenWriter", request, pb.OpenWriterReply, retry)
                     with self._mutex:
                         self._writers[index] = _Writer(opened.writer, opened.receipt.shard, token, now())
                     if writer and not writer.unacked:
