@@ -88,6 +88,8 @@ fn failing_requests(
         u64::checked_sub(sum(after), sum(before))
     };
     let (requests, faults) = (added(|it| it.requests)?, added(|it| it.faults)?);
+    // A request may have begun before the period in which it fails.
+    let requests = requests.max(faults);
     (faults * 100 > requests * MAX_FAULT_PERCENT).then(|| {
         let problem = format!(
             "{faults} of {requests} requests to node {id} failed in the last {elapsed_s} s."

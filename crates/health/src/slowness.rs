@@ -228,6 +228,14 @@ impl SlowNodes {
         (!needed.is_empty()).then(|| self.with_causes(&effect, needed))
     }
 
+    /// Warns that `kvctl leader balance` skips the slow nodes.
+    #[must_use]
+    pub fn balance_warning(&self) -> Option<String> {
+        let causes: Vec<&str> = self.0.values().map(String::as_str).collect();
+        let effect = "leaders may not return to a slow node until it has recovered.";
+        (!causes.is_empty()).then(|| format!("{effect} {}", causes.join(" ")))
+    }
+
     fn with_causes(&self, effect: &str, nodes: BTreeSet<u32>) -> String {
         let causes: Vec<&str> = nodes.into_iter().filter_map(|node| self.cause(node)).collect();
         format!("{effect}, which delays writes. {} Run `kvctl doctor`.", causes.join(" "))

@@ -84,6 +84,8 @@ fn warning_is_given_only_if_a_remaining_majority_needs_the_slow_node() {
     for leaving in [&[][..], &[2], &[1, 3, 4, 5]] {
         assert_eq!(slow.majority_warning(&cluster, leaving), None, "without {leaving:?}");
     }
+    assert!(slow.balance_warning().unwrap().contains("Node 2 replies"));
+    assert_eq!(SlowNodes::default().balance_warning(), None);
     assert!(slow.replication_warning(&cluster, 2).is_some());
     assert_eq!(slow.replication_warning(&cluster, 3), None);
 

@@ -210,6 +210,11 @@ fn requests_fail_if_over_one_percent_are_faults() {
     };
     assert_eq!([failing(10), failing(11)], ["", "failing-requests 2"]);
 
+    let mut late = evidence(3, |_| {});
+    let totals = v1::RequestTotals { requests: 44, faults: 50, ..Default::default() };
+    late.samples[3].diagnostics.nodes[1].writes = Some(totals);
+    assert!(diagnose(&late).unwrap().findings[0].problem.starts_with("50 of 50 requests"));
+
     let mut split = evidence(3, |_| {});
     let refused = v1::RequestTotals { requests: 100, faults: 50, ..Default::default() };
     split.samples[3].diagnostics.nodes[1].writes = Some(refused);

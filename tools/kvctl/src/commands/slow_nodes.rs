@@ -49,7 +49,10 @@ fn unchecked(why: impl Display) -> String {
 
 /// Prints the warning for a change that the user is about to confirm.
 pub async fn warn_before_prompt(context: &Context, change: &AdminChange) -> Result<(), Error> {
-    if matches!(change, AdminChange::Node(_, Change::Draining(true)) | AdminChange::Leader(..)) {
+    if let AdminChange::Node(_, Change::Draining(true))
+    | AdminChange::Leader(..)
+    | AdminChange::Balance = change
+    {
         let warning = warning_for(&context.connect().await?, context.limit, change).await;
         // Without a terminal there is no prompt either.
         let _ = consent::warn(warning.as_slice());
@@ -82,6 +85,7 @@ pub async fn warning_for(
             };
             check(client, budget, rule).await
         }
+        AdminChange::Balance => check(client, budget, |slow, _| slow.balance_warning()).await,
         _ => None,
     }
 }
