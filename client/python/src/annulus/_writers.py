@@ -148,6 +148,8 @@ class Writers:
                 try:
                     request = pb.OpenWriterRequest(token=token)
                     opened = await self._cluster.route(token, "Kv/OpenWriter", request, pb.OpenWriterReply, retry)
+                    # The write's own direct attempt gets its full time.
+                    retry.spent = 0.0
                     with self._mutex:
                         self._writers[index] = _Writer(opened.writer, opened.receipt.shard, token, now())
                     if writer and not writer.unacked:

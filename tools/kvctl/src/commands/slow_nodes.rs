@@ -53,7 +53,12 @@ pub async fn warn_before_prompt(context: &Context, change: &AdminChange) -> Resu
     | AdminChange::Leader(..)
     | AdminChange::Balance = change
     {
-        let warning = warning_for(&context.connect().await?, context.limit, change).await;
+        // Invalid credentials end the command here, because a pipe cannot be read again.
+        context.builder().await?;
+        let warning = match context.connect().await {
+            Ok(client) => warning_for(&client, context.limit, change).await,
+            Err(error) => Some(unchecked(error)),
+        };
         // Without a terminal there is no prompt either.
         let _ = consent::warn(warning.as_slice());
     }
