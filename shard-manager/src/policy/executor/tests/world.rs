@@ -99,7 +99,7 @@ pub struct World {
     pub slow_disks: BTreeSet<u32>,
     /// The cause that they give.
     pub slow_cause: v1::SlowCause,
-    /// Those that report slow syncs instead.
+    /// The slow nodes that report slow syncs instead of that cause.
     pub slow_syncs: BTreeSet<u32>,
     pub recovering: BTreeSet<u32>,
     /// Nodes whose replicas report a full disk.
