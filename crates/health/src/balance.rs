@@ -15,7 +15,7 @@ const MIN_LEADER_SHARE: f64 = 0.45;
 /// A set of shards dominates the load if it has this share of it.
 const DOMINANT_PERCENT: u64 = 75;
 
-/// The requests per second that only the shards' leaders can serve.
+/// The load units per second that only the shards' leaders can serve.
 #[derive(Debug)]
 pub struct ShardLoads {
     /// Highest first, and never empty.
@@ -27,13 +27,13 @@ impl ShardLoads {
     /// most of `all_requests_per_second` are other requests, such as follower reads.
     #[must_use]
     pub fn of(balance: &v1::BalanceStatus, all_requests_per_second: Option<f64>) -> Option<Self> {
-        let mut rates = balance.shard_requests_per_second.clone();
-        let total: u64 = rates.iter().sum();
+        let total: u64 = balance.shard_requests_per_second.iter().sum();
         let is_minority =
             all_requests_per_second.is_some_and(|all| all * MIN_LEADER_SHARE > total as f64);
         if total < MIN_REQUESTS_PER_SECOND || is_minority {
             return None;
         }
+        let mut rates = load_units(balance).to_vec();
         rates.sort_unstable_by(|first, second| second.cmp(first));
         Some(Self { rates })
     }
@@ -61,6 +61,16 @@ impl ShardLoads {
         let hot_shards = nodes.min(self.rates.len() / 2);
         let hot_load: u64 = self.rates[..hot_shards].iter().sum();
         hot_load * 100 >= self.total() * DOMINANT_PERCENT
+    }
+}
+
+/// Each shard's load units per second. A manager of an older release counts only requests.
+#[must_use]
+pub fn load_units(balance: &v1::BalanceStatus) -> &[u64] {
+    if balance.shard_load_per_second.is_empty() {
+        &balance.shard_requests_per_second
+    } else {
+        &balance.shard_load_per_second
     }
 }
 
@@ -131,6 +141,15 @@ mod tests {
         assert!(skipped(Some(v1::BalanceStatus::default())).contains("a shard is not measured"));
         let measured = v1::BalanceStatus { shard_bytes: vec![0; 3], ..Default::default() };
         assert!(!skipped(Some(measured)).contains("sizes and loads"));
+    }
+
+    #[test]
+    fn large_reads_make_a_shard_hot() {
+        let mut balance =
+            v1::BalanceStatus { shard_requests_per_second: vec![100; 4], ..Default::default() };
+        assert!(!ShardLoads::of(&balance, None).unwrap().is_skewed());
+        balance.shard_load_per_second = vec![100, 600, 100, 100];
+        assert!(ShardLoads::of(&balance, None).unwrap().is_skewed());
     }
 
     #[test]

@@ -11,10 +11,17 @@ use annulus_types::ShardId;
 /// Some heartbeats follow each other within milliseconds, and one batch would then look like a very high rate.
 const MIN_INTERVAL_MS: u64 = 250;
 
-/// The time and the request totals of the previous measurement.
+/// A shard's counters since the node started.
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    requests: u64,
+    extra_units: u64,
+}
+
+/// The time and the totals of the previous measurement.
 pub(super) struct ShardMeter {
     measured_ms: u64,
-    totals: BTreeMap<ShardId, u64>,
+    totals: BTreeMap<ShardId, Totals>,
 }
 
 impl ShardMeter {
@@ -44,15 +51,20 @@ impl ShardMeter {
         for copies in shards.all().chunk_by(|first, second| first.id == second.id) {
             let shard = &copies[copies.len() - 1];
             // Followers advance too, so that requests from an earlier leadership do not count in a later one.
-            let total = shards.leader_requests.total(shard);
-            let previous = self.totals.insert(shard.id, total).unwrap_or(0);
+            let total = Totals {
+                requests: shards.leader_requests.total(shard),
+                extra_units: shards.leader_requests.extra_units(shard),
+            };
+            let previous = self.totals.insert(shard.id, total).unwrap_or_default();
             if led_groups.contains(&shard.group.0)
                 && let Some(head) = shards.cached_head(shard.group, shard.id)
             {
                 led.shards.push(shard.id.0);
                 led.bytes.push(head.bytes);
                 led.history_bytes.push(shards.history_bytes(shard));
-                led.requests.push(total - previous);
+                let requests = total.requests - previous.requests;
+                led.requests.push(requests);
+                led.load_units.push(requests + (total.extra_units - previous.extra_units));
             }
         }
         led

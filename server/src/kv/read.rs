@@ -422,7 +422,10 @@ impl ReadScope<'_> {
             if proof.role == Role::Leader {
                 // A scan begins with a read of no keys.
                 let requests = if shard_keys.keys.is_empty() { 1 } else { values.len() };
-                self.serving.shards.leader_requests.add(shard_keys.shard.first_token(), requests);
+                let bytes = values.iter().flatten().map(|value| value.value.len()).sum();
+                let token = shard_keys.shard.first_token();
+                self.serving.shards.leader_requests.add(token, requests);
+                self.serving.shards.leader_requests.add_read_bytes(token, bytes);
             }
         }
         let stages = fetch_us.map(|fetch_us| ReadStages { confirm_us: proof.confirm_us, fetch_us });

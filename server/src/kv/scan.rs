@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
-use annulus_types::{Consistency, Error, Receipt};
+use annulus_types::{Consistency, Error, Receipt, Role};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -94,6 +94,7 @@ impl KvService {
         let shards = Arc::clone(&serving.shards);
         let scanners =
             if scan.range.token().is_some() { &self.tag_scanners } else { &self.scanners };
+        let token = shard.first_token();
         let job = move || shards.scan(&shard, &scan);
         let job_started = Instant::now();
         let scanned = scanners.run(context.deadline, 0, job).await?.map_err(|error| {
@@ -111,6 +112,9 @@ impl KvService {
             pacer.note_large_scan(job_started);
         }
         charge.add(reply_bytes)?;
+        if is_linearizable && proven.receipt.role == Role::Leader {
+            serving.shards.leader_requests.add_read_bytes(token, reply_bytes);
+        }
 
         let staleness_bound_us =
             proven.receipt.staleness_bound_us.map(|age_us| age_us + group.age_us(started));

@@ -14,13 +14,13 @@ use crate::stored::command::splits::max_group_bytes;
 /// A node is uneven beyond this percentage of its share. The planner aims for 115, which leaves a margin for drift.
 const UNEVEN_PERCENT: u64 = 130;
 
-/// A node with no more requests per second than this needs no relief. The limit is lower once loads are stored, because
-/// outdated ones can cause an imbalance themselves.
+/// A node with no more load units per second than this needs no relief. The limit is lower once loads are stored,
+/// because outdated ones can cause an imbalance themselves.
 pub(crate) fn min_rate(state: &v1::ManagerState) -> u64 {
     if loads(state).is_some() { 100 } else { 1_000 }
 }
 
-/// A node's bytes or requests per second, and its share of all nodes' total.
+/// A node's bytes or load units per second, and its share of all nodes' total.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Portion {
     pub node: u32,

@@ -1,5 +1,8 @@
 //! Describes the nodes' sizes and loads to operators, and says why an imbalance remains. Pure.
 
+#[cfg(test)]
+mod tests;
+
 use annulus_proto::v1;
 use annulus_proto::v1::BalanceMode;
 use annulus_text::units::human_bytes;
@@ -32,7 +35,9 @@ pub(crate) fn status(
         loads_age_ms: loads(state).map(age_ms),
         ..Default::default()
     };
-    let Some(Measurements { bytes, rates, .. }) = observed.meter.measurements(now.mono_ms) else {
+    let Some(Measurements { bytes, rates, requests_per_second: requests, .. }) =
+        observed.meter.measurements(now.mono_ms)
+    else {
         return status;
     };
     let replicas = Owners::replicas(state, now.group_ms);
@@ -43,15 +48,17 @@ pub(crate) fn status(
             *owners = vec![leader.node];
         }
     }
-    let led = leaders.divide(&rates);
+    let load_portions = leaders.divide(&rates);
+    let request_portions = leaders.divide(&requests);
     for Portion { node, amount, share } in replicas.divide(&bytes) {
-        let load = led.iter().find(|portion| portion.node == node);
         status.nodes.push(v1::NodeBalance {
             node,
             bytes: amount,
             share_bytes: share,
-            requests_per_second: leaders.amount(node, &rates),
-            share_requests_per_second: load.map_or(0, |portion| portion.share),
+            requests_per_second: leaders.amount(node, &requests),
+            share_requests_per_second: share_of(node, &request_portions),
+            load_per_second: Some(leaders.amount(node, &rates)),
+            share_load_per_second: Some(share_of(node, &load_portions)),
         });
     }
     status.nodes.sort_by_key(|node| node.node);
@@ -60,10 +67,20 @@ pub(crate) fn status(
         (BalanceMode::Load, &leaders, &rates, leaders.uneven_load(state, &rates)),
     ] {
         let Some(worst) = worst else { continue };
-        let case = Case { state, observed, now, growth, kind, worst };
-        status.imbalances.push(case.describe(owners, figures, futile.contains(&kind)));
+        let case = Case { state, observed, now, growth, kind, owners, figures, worst };
+        status.imbalances.push(case.describe(futile.contains(&kind)));
     }
-    v1::BalanceStatus { shard_bytes: bytes, shard_requests_per_second: rates, ..status }
+    v1::BalanceStatus {
+        shard_bytes: bytes,
+        shard_requests_per_second: requests,
+        shard_load_per_second: rates,
+        ..status
+    }
+}
+
+/// The node's share, or 0 if it has none.
+fn share_of(node: u32, portions: &[Portion]) -> u64 {
+    portions.iter().find(|portion| portion.node == node).map_or(0, |portion| portion.share)
 }
 
 /// One imbalance with its circumstances.
@@ -73,6 +90,9 @@ struct Case<'a> {
     now: Now,
     growth: &'a v1::GrowthStatus,
     kind: BalanceMode,
+    owners: &'a Owners,
+    /// Each shard's size or load.
+    figures: &'a [u64],
     worst: Portion,
 }
 
@@ -89,10 +109,10 @@ impl Case<'_> {
     }
 
     fn format(&self, amount: u64) -> String {
-        if self.is_load() { format!("{amount} requests/s") } else { human_bytes(amount) }
+        if self.is_load() { format!("{amount} load units/s") } else { human_bytes(amount) }
     }
 
-    fn describe(&self, owners: &Owners, figures: &[u64], is_futile: bool) -> v1::Imbalance {
+    fn describe(&self, is_futile: bool) -> v1::Imbalance {
         let Portion { node, amount, share } = self.worst;
         let (subject, verb) = if self.is_load() { ("load", "serves") } else { ("data", "holds") };
         let measured = format!(
@@ -103,7 +123,7 @@ impl Case<'_> {
         );
         let is_moving = self.state.unfinished().next().is_some()
             || (!self.growth.planned.is_empty() && self.growth.blocked.is_empty());
-        let obstacle = match self.single_shard(owners, figures).or_else(|| self.suspension()) {
+        let obstacle = match self.single_shard().or_else(|| self.suspension()) {
             None if !is_moving => self.obstacle(is_futile),
             found => found,
         };
@@ -114,7 +134,8 @@ impl Case<'_> {
     }
 
     /// Explains an imbalance that one shard would cause on any node.
-    fn single_shard(&self, owners: &Owners, figures: &[u64]) -> Option<Explanation> {
+    fn single_shard(&self) -> Option<Explanation> {
+        let Self { owners, figures, .. } = *self;
         let own = owners.shards_of(self.worst.node, figures);
         let (shard, amount) = own.max_by_key(|(_, figure)| *figure)?;
         let share = owners.divide(figures).iter().map(|portion| portion.share).max()?;
@@ -126,7 +147,40 @@ impl Case<'_> {
             "Shard {shard} alone has {}. A shard cannot be divided, so neither moves nor more nodes would help.",
             self.format(amount)
         );
-        Some(explain(cause, self.spread_keys()))
+        let mean = figures.iter().sum::<u64>() / figures.len() as u64;
+        let is_exceptional = Portion { share: mean, ..alone }.is_above();
+        if is_exceptional {
+            return Some(explain(cause, self.spread_keys()));
+        }
+        let remedy = "The shards are too few for the nodes. Accept that, or restore a backup into a new cluster with \
+            more shards.";
+        Some(explain(cause, remedy))
+    }
+
+    /// Explains an imbalance that is due more to the number of the node's shards than to their sizes or loads.
+    fn uneven_shard_count(&self) -> Option<Explanation> {
+        let Portion { node, amount, share } = self.worst;
+        let shards = self.figures.len();
+        let count = self.owners.shards_of(node, self.figures).count();
+        // The node's amount if all shards were alike.
+        let even_amount = self.figures.iter().sum::<u64>() * count as u64 / shards as u64;
+        if amount.abs_diff(even_amount) >= even_amount.abs_diff(share) {
+            return None;
+        }
+        let verb = if self.is_load() { "leads" } else { "holds" };
+        let cause = format!(
+            "The placement is the main cause, not the keys: node {node} {verb} {count} of the {shards} shards, and \
+                the manager finds no clearly better choice."
+        );
+        let remedy = if self.is_load() && sizes(self.state).is_some() {
+            "Balancing by size can leave other nodes too few replicas to lead. Run `kvctl rebalance plan`, and apply \
+                the plan. If that does not help, `kvctl settings set balance shards` spreads the shards evenly, \
+                whatever their sizes."
+        } else {
+            "Run `kvctl rebalance plan`, and apply the plan. If it is empty, the zones, the weights or the shard \
+                count allow nothing better."
+        };
+        Some(explain(cause, remedy))
     }
 
     fn spread_keys(&self) -> &'static str {
@@ -194,6 +248,8 @@ impl Case<'_> {
                 format!("The storage engine of node {node} cannot split groups."),
                 "Replace it with a node that uses fjall.",
             )
+        } else if let Some(explanation) = self.uneven_shard_count() {
+            explanation
         } else if self.is_load() {
             explain(
                 "The manager finds no clearly better choice of leaders. The hot shards are too few, change too \
@@ -256,7 +312,8 @@ pub(crate) fn add_figures(
         let leaders = Owners::leaders(state, now_ms);
         for node in nodes {
             node.bytes = Some(replicas.amount(node.node, &measured.bytes));
-            node.requests_per_second = Some(leaders.amount(node.node, &measured.rates));
+            node.requests_per_second =
+                Some(leaders.amount(node.node, &measured.requests_per_second));
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Collects the sizes and loads that leaders report for their shards.
 //!
 //! Figures belong to shards, so splits, merges and changes of leader need no special case. A rate is the reported
-//! requests divided by the reported time, so a lost heartbeat distorts nothing. Loads are kept twice: as a moving
+//! count divided by the reported time, so a lost heartbeat distorts nothing. Loads are kept twice: as a moving
 //! average of a few seconds for operators, and as windows that together span `balance_after` for decisions.
+//!
+//! A load is measured in *units*: one per request, and more for large reads. Requests are kept only for display.
 
 use std::collections::VecDeque;
 
@@ -17,13 +19,15 @@ const FIGURE_TTL_MS: u64 = 5_000;
 /// The time constant of the moving average.
 const AVERAGE_MS: u64 = 2_000;
 
-/// Each shard's live bytes, watch history and requests per second, by shard id.
+/// Each shard's live bytes, watch history and load, by shard id.
 #[derive(Clone, Debug, Default)]
 pub struct Measurements {
     pub bytes: Vec<u64>,
     /// `None` if an older release leads any shard.
     pub history_bytes: Option<Vec<u64>>,
+    /// Load units per second, which all decisions use.
     pub rates: Vec<u64>,
+    pub requests_per_second: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,10 +35,11 @@ struct Reading {
     at_ms: Option<u64>,
     bytes: u64,
     history_bytes: Option<u64>,
-    /// The moving average, in thousandths of a request per second.
-    milli_rate: u64,
-    /// The requests and the reported time in the open window.
-    requests: u64,
+    /// The moving averages, in thousandths per second.
+    milli_units: u64,
+    milli_requests: u64,
+    /// The load units and the reported time in the open window.
+    units: u64,
     interval_ms: u64,
 }
 
@@ -44,7 +49,7 @@ pub(crate) struct Meter {
     window_ms: u64,
     /// When the open window began.
     pub opened_ms: u64,
-    /// Each shard's requests per second in the last closed windows, oldest first.
+    /// Each shard's load units per second in the last closed windows, oldest first.
     pub windows: VecDeque<Vec<u64>>,
 }
 
@@ -58,21 +63,28 @@ impl Meter {
             self.open_window(now_ms);
         }
         let mut histories = led.history_bytes.iter().copied();
+        let mut load_units = led.load_units.iter().copied();
         for ((shard, bytes), requests) in led.shards.iter().zip(&led.bytes).zip(&led.requests) {
             let history_bytes = histories.next();
+            // A node of an older release counts only requests.
+            let units = load_units.next().unwrap_or(*requests);
             let Some(reading) = self.shards.get_mut(*shard as usize) else { continue };
             let past_ms = if reading.at_ms.is_some() { AVERAGE_MS } else { 0 };
-            let weighted = reading.milli_rate * past_ms + requests * 1_000_000;
-            reading.milli_rate = weighted.checked_div(past_ms + led.interval_ms).unwrap_or(0);
+            let average = |milli_rate: u64, count: u64| {
+                let weighted = milli_rate * past_ms + count * 1_000_000;
+                weighted.checked_div(past_ms + led.interval_ms).unwrap_or(0)
+            };
+            reading.milli_units = average(reading.milli_units, units);
+            reading.milli_requests = average(reading.milli_requests, *requests);
             reading.at_ms = Some(now_ms);
             reading.bytes = *bytes;
             reading.history_bytes = history_bytes;
-            reading.requests += requests;
+            reading.units += units;
             reading.interval_ms += led.interval_ms;
         }
         let is_complete = || self.shards.iter().all(|reading| reading.interval_ms > 0);
         if now_ms >= self.opened_ms + window_ms && is_complete() {
-            let rate = |reading: &Reading| reading.requests * 1_000 / reading.interval_ms;
+            let rate = |reading: &Reading| reading.units * 1_000 / reading.interval_ms;
             self.windows.push_back(self.shards.iter().map(rate).collect());
             if self.windows.len() > WINDOWS {
                 self.windows.pop_front();
@@ -84,7 +96,7 @@ impl Meter {
     fn open_window(&mut self, now_ms: u64) {
         self.opened_ms = now_ms;
         for reading in &mut self.shards {
-            reading.requests = 0;
+            reading.units = 0;
             reading.interval_ms = 0;
         }
     }
@@ -96,10 +108,16 @@ impl Meter {
         if self.shards.is_empty() || !self.shards.iter().all(is_fresh) {
             return None;
         }
+        let rounded = |milli_rate: u64| (milli_rate + 500) / 1_000;
         Some(Measurements {
             bytes: self.shards.iter().map(|reading| reading.bytes).collect(),
             history_bytes: self.shards.iter().map(|reading| reading.history_bytes).collect(),
-            rates: self.shards.iter().map(|reading| (reading.milli_rate + 500) / 1_000).collect(),
+            rates: self.shards.iter().map(|reading| rounded(reading.milli_units)).collect(),
+            requests_per_second: self
+                .shards
+                .iter()
+                .map(|reading| rounded(reading.milli_requests))
+                .collect(),
         })
     }
 }

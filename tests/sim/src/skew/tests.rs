@@ -118,6 +118,45 @@ fn requests_count_only_at_their_leader_however_they_arrive() {
     });
 }
 
+/// The load units that large reads have added on all nodes.
+fn extra_units(world: &World) -> u64 {
+    let mut units = 0;
+    for process in world.processes() {
+        let shards = process.node().unwrap().shards();
+        units +=
+            shards.all().iter().map(|shard| shards.leader_requests.extra_units(shard)).sum::<u64>();
+    }
+    units
+}
+
+#[test]
+fn only_large_linearizable_reads_add_load_units() {
+    simulate(plan(), async |world| {
+        settle(&world).await;
+        let client = find_cluster(&world).await;
+        let key = "{large}/1";
+        client.put(key, vec![7; 100 << 10]).await.unwrap();
+        assert_eq!(extra_units(&world), 0, "put");
+        for (mode, units) in [(Consistency::Any, 0), (Consistency::Linearizable, 2)] {
+            client.get(key).consistency(mode.clone()).await.unwrap();
+            assert_eq!(extra_units(&world), units, "get, {mode:?}");
+            client.multi_get([key]).consistency(mode.clone()).await.unwrap();
+            assert_eq!(extra_units(&world), 2 * units, "multi-get, {mode:?}");
+            let scan = client.scan(KeyRange::prefix("{large}")).consistency(mode.clone());
+            scan.stream().try_collect::<Vec<_>>().await.unwrap();
+            assert_eq!(extra_units(&world), 3 * units, "scan, {mode:?}");
+        }
+        until_solved(&world, async || {
+            client.get(key).await.unwrap();
+            let status = Box::pin(client.admin().growth()).await.unwrap().balance.unwrap();
+            let requests: u64 = status.shard_requests_per_second.iter().sum();
+            let units: u64 = status.shard_load_per_second.iter().sum();
+            (units <= requests).then(|| format!("the measurements are {status:?}"))
+        })
+        .await;
+    });
+}
+
 /// Waits until the manager knows the rate of each hot tag within a tenth, and the size of its one value.
 async fn await_measurements(world: &World, library: &Library, tags: &[String]) {
     until_solved(world, async || {

@@ -101,7 +101,7 @@ impl Relief {
         }
         Self::Futile(format!(
             "new nodes would not take over the load, because it is on too few shards or too light for leaders to \
-                follow it: the busiest shard has {} of {} requests/s. {REMEDY}",
+                follow it: the busiest shard has {} of {} load units/s. {REMEDY}",
             loads.highest(),
             loads.total(),
         ))

@@ -56,7 +56,7 @@ async fn one_hot_shard_gets_a_remedy_instead_of_nodes() {
     let view = view(3, &[4_000], 0);
     for after in [&[4_000, 0, 0, 0][..], &[0, 0, 0, 4_000], &[]] {
         let reason = objection(&mut Relief::default(), &view, &[4_000, 0, 0], after).await.unwrap();
-        assert!(reason.ends_with(&format!("has 4000 of 4000 requests/s. {REMEDY}")), "{reason}");
+        assert!(reason.ends_with(&format!("has 4000 of 4000 load units/s. {REMEDY}")), "{reason}");
     }
 }
 
