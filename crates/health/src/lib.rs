@@ -8,7 +8,7 @@
 //! `standby` how old a standby's data is, `backup_log` how old the log is, and `quotas` which prefixes are full.
 //! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
 //! copies do not fit, `storage` how each disk is used, and `balance` which sizes and loads are uneven.
-//! `slowness` says why a node is slow, and which majorities need it.
+//! `slowness` says why a node is slow, and which majorities need it. `group_count` says when groups should be larger.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -31,6 +31,7 @@ mod finding;
 pub mod fixture;
 mod flags;
 mod forecast;
+mod group_count;
 mod groups;
 mod links;
 mod manager_zones;
@@ -52,7 +53,7 @@ mod text;
 mod transactions;
 
 pub use crate::backup_log::BackupLog;
-pub use crate::balance::ShardLoads;
+pub use crate::balance::{ShardLoads, load_units};
 pub use crate::capacity::millicores;
 pub use crate::cluster::{
     Blocker, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,

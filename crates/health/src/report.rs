@@ -12,7 +12,7 @@ use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::storage::NodeStorage;
 use crate::text::name_nodes;
-use crate::{balance, clocks, data, flags, groups, nodes, quotas, shard_count, space};
+use crate::{balance, clocks, data, flags, group_count, groups, nodes, quotas, shard_count, space};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -55,6 +55,9 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
         .map(|first| capacity::advise(first, last, &findings, &forecast, measured))
         .unwrap_or_default();
     advice.extend(evidence.growth.iter().flat_map(|it| shard_count::advise(last, &cluster, it)));
+    if let Some(growth) = &evidence.growth {
+        advice.extend(group_count::advise(last, &cluster, growth, evidence.plan.as_ref()));
+    }
     if !last.shortages().is_empty() {
         advice.retain(|advice| advice.kind != "drain-node");
     }
