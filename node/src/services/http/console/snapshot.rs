@@ -106,13 +106,16 @@ impl Snapshot {
     }
 }
 
-fn describe_balance(node: &v1::NodeBalance) -> Value {
+/// A manager of an older release counts only requests as load.
+pub(super) fn describe_balance(node: &v1::NodeBalance) -> Value {
     json!({
         "node": node.node,
         "bytes": node.bytes,
         "share_bytes": node.share_bytes,
         "requests_per_second": node.requests_per_second,
         "share_requests_per_second": node.share_requests_per_second,
+        "load_per_second": node.load_per_second.unwrap_or(node.requests_per_second),
+        "share_load_per_second": node.share_load_per_second.unwrap_or(node.share_requests_per_second),
     })
 }
 

@@ -37,6 +37,23 @@ fn traffic_covers_only_the_interval_and_skips_restarted_nodes() {
 }
 
 #[test]
+fn load_is_in_units_unless_the_manager_counts_only_requests() {
+    let load = |node: &v1::NodeBalance| {
+        let described = snapshot::describe_balance(node);
+        json!([described["load_per_second"], described["share_load_per_second"]])
+    };
+    let older = v1::NodeBalance {
+        requests_per_second: 5,
+        share_requests_per_second: 2,
+        ..Default::default()
+    };
+    assert_eq!(load(&older), json!([5, 2]));
+    let newer =
+        v1::NodeBalance { load_per_second: Some(30), share_load_per_second: Some(10), ..older };
+    assert_eq!(load(&newer), json!([30, 10]));
+}
+
+#[test]
 fn only_storage_nodes_have_virtual_nodes() {
     let count =
         |weight, storage| cluster::virtual_nodes(&v1::NodeInfo { weight, storage, ..info(1) });
