@@ -21,7 +21,8 @@ pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
                 | "handover"
                 | "tls"
                 | "cache"
-                | "overload",
+                | "overload"
+                | "scale",
             ..
         ]
     )

@@ -37,7 +37,9 @@ usage: cargo xtask COMMAND
           handover: the time of a lock handover with 10 and 1,000 waiters;
           tls [--in-flight N] [--rounds N] [--seconds S]: throughput with and without TLS and access control;
           cache: Zipfian reads with and without the near cache;
-          overload [--seconds S]: five times more writes than the nodes can handle
+          overload [--seconds S]: five times more writes than the nodes can handle;
+          scale [--nodes N,...] [--workloads NAME,...] [--phases NAME,...] [--seconds S] [--json FILE]:
+          throughput against nodes of equal CPU quota, with a dead node, and during a join
           (with --program PATH, each measures that binary instead of building one)
   book    build the manual in target/book, and check its links; needs mdbook and lychee
   check   check formatting, lints, documentation, the rules for project files and the generated reference pages

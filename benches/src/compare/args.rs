@@ -12,6 +12,7 @@ use annulus_text::units::{ByteSize, SizeError, count_in, parse_duration};
 use clap::{Args, Parser, Subcommand};
 
 use crate::round::{Subject, VALUE_BYTES};
+use crate::scale::Scale;
 
 /// The load generator needs 24 bytes of memory per key and store to validate reads.
 pub const MAX_KEYS: u64 = 100_000_000;
@@ -48,6 +49,8 @@ pub enum Action {
     Tls(Tls),
     /// Send three nodes five times their peak load, and check that throughput and memory use stay within limits
     Overload(Overload),
+    /// Measure how throughput grows with nodes of equal CPU quota, and what a dead node or a join leaves of it
+    Scale(Scale),
     /// Run the server for the `echo` and `stream` baselines
     #[command(hide = true)]
     Echo {
@@ -286,7 +289,7 @@ pub struct Tls {
     pub rounds: u32,
 }
 
-fn program(text: &str) -> std::io::Result<PathBuf> {
+pub fn program(text: &str) -> std::io::Result<PathBuf> {
     std::path::Path::new(text).canonicalize()
 }
 

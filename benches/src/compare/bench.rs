@@ -161,7 +161,7 @@ async fn start(
     systems: &[System],
     failures: &mut Vec<String>,
 ) -> Result<Vec<Store>> {
-    let cgroups = args.memory_limit.map(Cgroups::create).transpose()?.map(Arc::new);
+    let cgroups = args.memory_limit.map(Cgroups::limit_memory).transpose()?.map(Arc::new);
     let mut starts = Vec::new();
     for system in systems {
         let launcher = Launcher::create(*system, args, cgroups.clone()).context(system.name())?;
@@ -224,7 +224,7 @@ pub async fn interrupted() -> &'static str {
 }
 
 #[expect(clippy::disallowed_methods, reason = "benchmark output, not product data")]
-fn write_json(path: &Path, results: &Results) -> Result<()> {
+pub fn write_json(path: &Path, results: &impl Serialize) -> Result<()> {
     let text = serde_json::to_vec_pretty(results)?;
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -1,4 +1,5 @@
-//! Measures a three-member etcd cluster. All connections go to the leader, so nothing is forwarded.
+//! Measures an etcd cluster. By default, it has three members and all connections go to the leader, so nothing is
+//! forwarded.
 //!
 //! The few messages needed are declared here, with the field numbers of etcd's `rpc.proto` and `kv.proto`.
 
@@ -11,6 +12,7 @@ use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
 use annulus_load::{Failure, Found, Meter, Space, Target};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message;
@@ -129,7 +131,7 @@ struct WriteReply {
     header: Option<Header>,
 }
 
-/// A linearizable read of one key, or of up to `limit` keys before `range_end`.
+/// A read of one key, or of up to `limit` keys before `range_end`.
 #[derive(Clone, PartialEq, Message)]
 struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -138,6 +140,9 @@ struct RangeRequest {
     range_end: Bytes,
     #[prost(uint64, tag = "3")]
     limit: u64,
+    /// Whether the member may answer from its own state. Otherwise the read is linearizable.
+    #[prost(bool, tag = "7")]
+    serializable: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -198,7 +203,7 @@ where
     Ok(grpc.unary(Request::new(request), path, codec).await?.into_inner())
 }
 
-/// Connections to the leader, used round-robin.
+/// Connections to the leader, or to [all members](Etcd::all_members), used round-robin.
 #[derive(Clone)]
 pub struct Leader {
     channels: Arc<Vec<Channel>>,
@@ -208,6 +213,11 @@ pub struct Leader {
 }
 
 impl Leader {
+    async fn connect(addrs: &[String]) -> Result<Self> {
+        let channels = try_join_all(addrs.iter().map(|addr| connect(addr))).await?;
+        Ok(Self { channels: Arc::new(channels), turn: Arc::default(), preloads_single_puts: false })
+    }
+
     fn channel(&self) -> Channel {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         self.channels[turn % self.channels.len()].clone()
@@ -219,6 +229,13 @@ impl Leader {
         success: Vec<RequestOp>,
     ) -> Result<TxnReply, Status> {
         call(self.channel(), TXN, TxnRequest { compare, success }).await
+    }
+
+    /// Reads a key from a member's own state, which may be stale.
+    pub async fn read_serializable(&self, key: Bytes) -> Result<(), Failure> {
+        let request = RangeRequest { key, serializable: true, ..Default::default() };
+        let _: RangeReply = call(self.channel(), RANGE, request).await.map_err(failure)?;
+        Ok(())
     }
 
     /// Reads two keys in one request, and writes their new values unless either has changed. Repeats after a conflict.
@@ -278,7 +295,7 @@ impl Leader {
         let end = range.end().context("the range has no end")?;
         let mut next = Some(range.start().clone());
         while let Some(key) = next {
-            let request = RangeRequest { key, range_end: end.clone(), limit };
+            let request = RangeRequest { key, range_end: end.clone(), limit, serializable: false };
             let reply: RangeReply = call(self.channel(), RANGE, request).await?;
             let last = reply.found.last().filter(|_| reply.more);
             next = last.map(|last| [&last.key[..], &[0]].concat().into());
@@ -340,12 +357,16 @@ pub struct Etcd {
 impl Etcd {
     /// Starts a cluster, and waits until it has a leader.
     pub async fn start(program: &Path, dir: &WorkDir) -> Result<Self> {
-        let ports = PortBlock::reserve(MEMBERS)?;
+        Self::start_members(program, dir, MEMBERS).await
+    }
+
+    pub async fn start_members(program: &Path, dir: &WorkDir, count: u16) -> Result<Self> {
+        let ports = PortBlock::reserve(count)?;
         let client = |member| format!("127.0.0.1:{}", ports.client(member));
         let peer = |member| format!("http://127.0.0.1:{}", ports.peer(member));
-        let all: Vec<String> = (1..=MEMBERS).map(|id| format!("m{id}={}", peer(id))).collect();
+        let all: Vec<String> = (1..=count).map(|id| format!("m{id}={}", peer(id))).collect();
         let mut members = Vec::new();
-        for id in 1..=MEMBERS {
+        for id in 1..=count {
             let name = format!("m{id}");
             let data = dir.path().join(&name).display().to_string();
             let (client, peer) = (format!("http://{}", client(id)), peer(id));
@@ -362,7 +383,7 @@ impl Etcd {
             ];
             members.push(Process::spawn(&name, program, args.as_flattened(), dir.path())?);
         }
-        let etcd = Self { members, addrs: (1..=MEMBERS).map(client).collect(), _ports: ports };
+        let etcd = Self { members, addrs: (1..=count).map(client).collect(), _ports: ports };
         etcd.leader().await?;
         Ok(etcd)
     }
@@ -372,15 +393,12 @@ impl Etcd {
         let find = || leader_of(&self.addrs);
         wait_until("etcd has a leader", START_TIMEOUT, || async { find().await.is_some() }).await?;
         let leader = find().await.context("etcd lost its leader right after the election")?;
-        let mut channels = Vec::new();
-        for _ in 0..CONNECTIONS {
-            channels.push(connect(leader).await?);
-        }
-        Ok(Leader {
-            channels: Arc::new(channels),
-            turn: Arc::default(),
-            preloads_single_puts: false,
-        })
+        Leader::connect(&vec![leader.clone(); CONNECTIONS]).await
+    }
+
+    /// Connects to every member, as etcd's own client does, so that calls can use the CPU time of all.
+    pub async fn all_members(&self) -> Result<Leader> {
+        Leader::connect(&self.addrs).await
     }
 
     pub async fn measure(&self, round: &mut Round<'_>, space: &Arc<Space>) -> Result<()> {

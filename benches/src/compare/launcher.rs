@@ -1,4 +1,4 @@
-//! Applies `--memory-limit` and `--read-delay` to the servers of one store.
+//! Applies `--memory-limit` and `--read-delay`, or a CPU quota, to the servers of one store.
 //!
 //! A shell script takes the place of the server's program. It enters a new cgroup, sets environment variables and then
 //! executes the program, so the limit covers every page that the server allocates.
@@ -25,6 +25,7 @@ use crate::args::Compare;
 use crate::store::System;
 
 const OOM_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const FIXED_SYNCS: &str = include_str!("../../preload/fixed_syncs.c");
 
 #[derive(Debug, thiserror::Error)]
 #[error("a server was killed for lack of memory, with a limit of {}", .0.legible())]
@@ -34,6 +35,7 @@ pub struct Launcher {
     /// The program to start for each server.
     pub program: PathBuf,
     pub slow_reads: Option<SlowReads>,
+    memory_limit: Option<ByteSize>,
     cgroups: Option<Arc<Cgroups>>,
     cgroup_prefix: String,
     dir: WorkDir,
@@ -45,25 +47,62 @@ impl Launcher {
         let mut launcher = Self {
             program: system.program(args)?.to_owned(),
             slow_reads: args.read_delay.map(|_| SlowReads::compile(dir.path())).transpose()?,
+            memory_limit: args.memory_limit,
             cgroups,
             cgroup_prefix: format!("{system:?}-"),
             dir,
         };
         if args.is_beyond_memory() {
-            let script = launcher.dir.path().join("launch");
-            fs::write(&script, launcher.script(system)?)?;
-            fs::set_permissions(&script, Permissions::from_mode(0o700))?;
-            launcher.try_out(&script)?;
-            launcher.program = script;
+            launcher.install(&launcher.exports(system)?)?;
         }
         Ok(launcher)
     }
 
-    fn script(&self, system: System) -> Result<String> {
+    /// Gives each server a CPU quota, and keeps its syncs away from the disk that all servers share.
+    pub fn with_quota(
+        system: System,
+        program: &Path,
+        quota_us: u64,
+        period_us: u64,
+    ) -> Result<Self> {
+        let mut launcher = Self {
+            program: program.to_owned(),
+            slow_reads: None,
+            memory_limit: None,
+            cgroups: Some(Arc::new(Cgroups::limit_cpu(quota_us, period_us)?)),
+            cgroup_prefix: format!("{system:?}-"),
+            dir: WorkDir::new("launcher")?,
+        };
+        let export = if system == System::Etcd {
+            // Go bypasses the C library, so etcd's syncs can be skipped but not modelled. Its scheduler would also
+            // waste the quota on one thread per core.
+            "export ETCD_UNSAFE_NO_FSYNC=true GOMAXPROCS=1".to_owned()
+        } else {
+            let library = compile_library(launcher.dir.path(), "fixed_syncs", FIXED_SYNCS)?;
+            format!("export LD_PRELOAD={}", quoted(library.display()))
+        };
+        launcher.install(&[export])?;
+        Ok(launcher)
+    }
+
+    /// Replaces the program with a script that enters a cgroup and runs `exports` first.
+    fn install(&mut self, exports: &[String]) -> Result<()> {
         let mut lines = vec!["#!/bin/sh -e".to_owned()];
-        if let Some(cgroups) = &self.cgroups {
-            lines.push(cgroups.commands(&self.cgroup_prefix));
-            let (name, value) = memory_setting(system, cgroups.limit)?;
+        lines.extend(self.cgroups.iter().map(|cgroups| cgroups.commands(&self.cgroup_prefix)));
+        lines.extend_from_slice(exports);
+        lines.push(format!("exec {} \"$@\"\n", quoted(self.program.display())));
+        let script = self.dir.path().join("launch");
+        fs::write(&script, lines.join("\n"))?;
+        fs::set_permissions(&script, Permissions::from_mode(0o700))?;
+        self.try_out(&script)?;
+        self.program = script;
+        Ok(())
+    }
+
+    fn exports(&self, system: System) -> Result<Vec<String>> {
+        let mut lines = Vec::new();
+        if let Some(limit) = self.memory_limit {
+            let (name, value) = memory_setting(system, limit)?;
             lines.push(format!("export {name}={}", quoted(value)));
             if system == System::Etcd {
                 // This is the default of etcd 3.6. Earlier releases keep ten times as many log entries in memory.
@@ -73,8 +112,7 @@ impl Launcher {
         for (name, path) in self.slow_reads.iter().flat_map(|slow_reads| &slow_reads.variables) {
             lines.push(format!("export {name}={}", quoted(path.display())));
         }
-        lines.push(format!("exec {} \"$@\"\n", quoted(self.program.display())));
-        Ok(lines.join("\n"))
+        Ok(lines)
     }
 
     /// Runs the script once, because a server that cannot start would only show as a timeout.
@@ -111,9 +149,9 @@ impl Launcher {
     }
 
     fn check_memory(&self) -> Result<(), OutOfMemory> {
-        match &self.cgroups {
-            Some(cgroups) if cgroups.has_oom_kill(&self.cgroup_prefix) => {
-                Err(OutOfMemory(cgroups.limit))
+        match (&self.cgroups, self.memory_limit) {
+            (Some(cgroups), Some(limit)) if cgroups.has_oom_kill(&self.cgroup_prefix) => {
+                Err(OutOfMemory(limit))
             }
             _ => Ok(()),
         }
@@ -138,6 +176,32 @@ pub fn memory_setting(system: System, limit: ByteSize) -> Result<(&'static str, 
         "the Helm chart's lowest limit is 256MiB; raise --memory-limit, or set {name}"
     );
     Ok((name, format!("{}MiB", (limit_mib - 128) / 2)))
+}
+
+/// Fails unless a server of [`Launcher::with_quota`] has loaded the library that models its syncs.
+pub fn ensure_fixed_syncs(process: u32) -> Result<()> {
+    let maps = fs::read_to_string(format!("/proc/{process}/maps"))?;
+    ensure!(
+        maps.contains("fixed_syncs.so"),
+        "cannot model the syncs of a static binary; name a dynamically linked one, \
+         such as the one from `cargo build --profile dist -p annulus`"
+    );
+    Ok(())
+}
+
+/// Compiles C code into a library for `LD_PRELOAD` in `dir`, and returns its path.
+fn compile_library(dir: &Path, name: &str, code: &str) -> Result<PathBuf> {
+    let source = dir.join(format!("{name}.c"));
+    let library = source.with_extension("so");
+    fs::write(&source, code)?;
+    let compiled = Command::new("cc")
+        .args(["-shared", "-fPIC", "-O2", "-o"])
+        .args([&library, &source])
+        .arg("-ldl")
+        .status()
+        .context("a modelled disk needs the C compiler `cc` on PATH")?;
+    ensure!(compiled.success(), "cc exited with {compiled}");
+    Ok(library)
 }
 
 /// Quotes a word for the shell.

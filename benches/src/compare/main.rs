@@ -21,6 +21,7 @@ mod redis;
 mod resp;
 mod round;
 mod routes;
+mod scale;
 mod scan;
 mod store;
 mod streams;
@@ -58,6 +59,7 @@ fn main() -> ExitCode {
         Action::Handover(args) => measure(Box::pin(handover::run(&args))),
         Action::Cache(args) => measure(Box::pin(cache::run(&args))),
         Action::Tls(args) => measure(Box::pin(tls::run(&args))),
+        Action::Scale(args) => measure(Box::pin(scale::run(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
         Action::Echo { addr, value_bytes } => runtime()
             .and_then(|runtime| runtime.block_on(baselines::echo::serve(addr, value_bytes))),

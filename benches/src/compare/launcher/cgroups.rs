@@ -1,44 +1,71 @@
-//! Memory cgroups of version 1 or 2, one per server, directly below the benchmark's own cgroup.
+//! Memory or CPU cgroups of version 1 or 2, one per server, directly below the benchmark's own cgroup.
 //!
 //! Version 2 lets a cgroup limit its children only if it has no processes. The benchmark must therefore be alone in its
-//! cgroup, and moves into a child for the run. Dropping [`Cgroups`] undoes everything, so the servers must exit first.
+//! cgroup, and moves into a child for the run. Dropping [`Cgroups`] undoes everything, and kills any server
+//! that still runs. A watchdog process does the same if the benchmark itself is killed.
 
 use std::fs;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 
 use annulus_text::units::ByteSize;
 use anyhow::{Context as _, Result, ensure};
 
 use super::quoted;
 
-const REMEDY: &str = "--memory-limit cannot create memory cgroups; with cgroup v1, run as root; with v2, run the \
+const REMEDY: &str = "cannot create cgroups for the servers; with cgroup v1, run as root; with v2, run the \
     benchmark alone in a delegated cgroup, as in `systemd-run --user --scope -p Delegate=yes \
-    target/dist/annulus-bench compare --program target/dist/annulus ...`";
+    target/dist/annulus-bench NAME --program target/dist/annulus ...`";
+
+/// Waits until its input is closed, and then empties and removes the cgroups whose paths start with `$1`.
+const WATCHDOG: &str = r#"
+read -r line
+for cgroup in "$1"*-*; do
+    for attempt in $(seq 100); do
+        [ -d "$cgroup" ] && ! rmdir "$cgroup" || break
+        kill -9 $(cat "$cgroup/cgroup.procs")
+        sleep 0.1
+    done
+done
+rmdir "$1"driver
+"#;
 
 pub struct Cgroups {
-    pub limit: ByteSize,
+    controller: &'static str,
     own: PathBuf,
     is_v2: bool,
     has_moved: bool,
     /// The files to write in each server's cgroup, in order, with their values.
-    settings: Vec<(&'static str, u64)>,
+    settings: Vec<(&'static str, String)>,
+    watchdog: Option<Child>,
 }
 
 impl Cgroups {
-    pub fn create(limit: ByteSize) -> Result<Self> {
-        let membership = fs::read_to_string("/proc/self/cgroup").context(REMEDY)?;
-        let (own, is_v2) = own_cgroup(&membership).context(REMEDY)?;
-        let mut cgroups = Self { limit, own, is_v2, has_moved: false, settings: Vec::new() };
-        let driver = cgroups.create_driver().context(REMEDY)?;
-        let [memory, swap] = if is_v2 {
+    pub fn limit_cpu(quota_us: u64, period_us: u64) -> Result<Self> {
+        let mut cgroups = Self::create("cpu").context(REMEDY)?;
+        cgroups.settings = if cgroups.is_v2 {
+            vec![("cpu.max", format!("{quota_us} {period_us}"))]
+        } else {
+            vec![
+                ("cpu.cfs_period_us", period_us.to_string()),
+                ("cpu.cfs_quota_us", quota_us.to_string()),
+            ]
+        };
+        Ok(cgroups)
+    }
+
+    pub fn limit_memory(limit: ByteSize) -> Result<Self> {
+        let mut cgroups = Self::create("memory").context(REMEDY)?;
+        let [memory, swap] = if cgroups.is_v2 {
             [("memory.max", limit.0), ("memory.swap.max", 0)]
         } else {
-            cgroups.settings.push(("memory.swappiness", 0));
+            cgroups.settings.push(("memory.swappiness", "0".to_owned()));
             [("memory.limit_in_bytes", limit.0), ("memory.memsw.limit_in_bytes", limit.0)]
         };
-        cgroups.settings.push(memory);
-        if driver.join(swap.0).exists() {
-            cgroups.settings.push(swap);
+        cgroups.settings.push((memory.0, memory.1.to_string()));
+        if cgroups.child("driver").join(swap.0).exists() {
+            cgroups.settings.push((swap.0, swap.1.to_string()));
         } else {
             // The first line is a heading.
             let devices = fs::read_to_string("/proc/swaps").unwrap_or_default();
@@ -50,16 +77,36 @@ impl Cgroups {
         Ok(cgroups)
     }
 
-    /// Creates a first child with the memory controller, and moves into it if that is necessary.
-    fn create_driver(&mut self) -> Result<PathBuf> {
+    fn create(controller: &'static str) -> Result<Self> {
+        let membership = fs::read_to_string("/proc/self/cgroup")?;
+        let (own, is_v2) = own_cgroup(&membership, controller)
+            .with_context(|| format!("there is no {controller} controller"))?;
+        let mut cgroups =
+            Self { controller, own, is_v2, has_moved: false, settings: Vec::new(), watchdog: None };
+        cgroups.create_driver()?;
+        // A process group of its own keeps the terminal's signals from the watchdog.
+        let watchdog = Command::new("sh")
+            .args(["-c", WATCHDOG, "watchdog"])
+            .arg(cgroups.child(""))
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
+        cgroups.watchdog = Some(watchdog);
+        Ok(cgroups)
+    }
+
+    /// Creates a first child with the controller, and moves into it if that is necessary.
+    fn create_driver(&mut self) -> Result<()> {
         let driver = self.child("driver");
         fs::create_dir(&driver).with_context(|| format!("cannot create {}", driver.display()))?;
-        if self.is_v2 && !driver.join("memory.max").exists() {
+        if self.is_v2 && !driver.join(format!("{}.max", self.controller)).exists() {
             write(&driver.join("cgroup.procs"), "0")?;
             self.has_moved = true;
-            write(&self.own.join("cgroup.subtree_control"), "+memory")?;
+            write(&self.own.join("cgroup.subtree_control"), &format!("+{}", self.controller))?;
         }
-        Ok(driver)
+        Ok(())
     }
 
     /// Returns commands that move a shell into a new, limited cgroup of `store`.
@@ -97,9 +144,13 @@ impl Cgroups {
         paths.filter(|path| path.to_string_lossy().starts_with(&prefix)).collect()
     }
 
-    fn remove(&self) -> Result<()> {
+    fn remove(&mut self) -> Result<()> {
+        if let Some(watchdog) = &mut self.watchdog {
+            // This closes its input first.
+            watchdog.wait()?;
+        }
         if self.has_moved {
-            write(&self.own.join("cgroup.subtree_control"), "-memory")?;
+            write(&self.own.join("cgroup.subtree_control"), &format!("-{}", self.controller))?;
             write(&self.own.join("cgroup.procs"), "0")?;
         }
         for cgroup in self.children("") {
@@ -122,11 +173,13 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("cannot write {text} to {}", path.display()))
 }
 
-/// Parses `/proc/self/cgroup`. Returns the directory of the memory cgroup, and whether it has version 2.
-fn own_cgroup(membership: &str) -> Option<(PathBuf, bool)> {
+/// Parses `/proc/self/cgroup`. Returns the directory of the controller's cgroup, and whether it has version 2.
+fn own_cgroup(membership: &str, controller: &str) -> Option<(PathBuf, bool)> {
     let root = Path::new("/sys/fs/cgroup");
-    if let Some((_, path)) = membership.lines().find_map(|line| line.split_once(":memory:/")) {
-        return Some((root.join("memory").join(path), false));
+    for (hierarchy, path) in membership.lines().filter_map(|line| line.split_once(":/")) {
+        if hierarchy.split([':', ',']).any(|name| name == controller) {
+            return Some((root.join(controller).join(path), false));
+        }
     }
     let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
     Some((root.join(path), true))
@@ -137,12 +190,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_controller_of_version_1_takes_precedence() {
+    fn controller_of_version_1_takes_precedence() {
         assert_eq!(
-            own_cgroup("4:memory:/a\n0::/b\n"),
+            own_cgroup("4:memory:/a\n0::/b\n", "memory"),
             Some(("/sys/fs/cgroup/memory/a".into(), false))
         );
-        assert_eq!(own_cgroup("0::/b\n"), Some(("/sys/fs/cgroup/b".into(), true)));
-        assert_eq!(own_cgroup("1:cpu:/\n"), None);
+        assert_eq!(own_cgroup("0::/b\n", "memory"), Some(("/sys/fs/cgroup/b".into(), true)));
+        assert_eq!(own_cgroup("1:cpu:/\n", "memory"), None);
+        assert_eq!(
+            own_cgroup("3:cpuset:/a\n2:cpu,cpuacct:/b\n", "cpu"),
+            Some(("/sys/fs/cgroup/cpu/b".into(), false))
+        );
     }
 }

@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
+
+use super::compile_library;
 
 const SOURCE: &str = include_str!("../../../preload/slow_reads.c");
 // The layout of `struct control`.
@@ -24,16 +25,7 @@ pub struct SlowReads {
 impl SlowReads {
     /// Compiles the library into `dir`. The delay is off at first.
     pub fn compile(dir: &Path) -> Result<Self> {
-        let source = dir.join("slow_reads.c");
-        let library = dir.join("slow_reads.so");
-        std::fs::write(&source, SOURCE)?;
-        let compiled = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O2", "-o"])
-            .args([&library, &source])
-            .arg("-ldl")
-            .status()
-            .context("--read-delay needs the C compiler `cc` on PATH")?;
-        ensure!(compiled.success(), "cc exited with {compiled}");
+        let library = compile_library(dir, "slow_reads", SOURCE)?;
         let path = dir.join("control");
         let control = File::create_new(&path)?;
         control.set_len(CONTROL_BYTES)?;
