@@ -17,7 +17,8 @@
 //! [`plan`] counts groups, as if they were of one size, and meets these rules exactly. [`plan_shards`] counts shards.
 //! It brings every node within its `limits` as far as the groups' sizes allow, by a local search (`spread`, `homes`)
 //! that approximates rules 4 and 5 and ignores rules 6 and 7.
-//! If the groups have stored sizes or loads, it balances replicas by size and homes by load in the same way.
+//! If the groups have stored sizes or loads, it balances replicas by size and homes by load in the same way. Size then
+//! yields to one more rule: every node holds enough shards to lead its share of them (`leadable`).
 //!
 //! The stages of a plan that counts groups:
 //!
@@ -69,6 +70,7 @@ mod cluster;
 mod constraints;
 mod flow;
 mod homes;
+mod leadable;
 mod limits;
 mod model;
 mod node_quotas;

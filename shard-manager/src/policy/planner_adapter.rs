@@ -28,7 +28,7 @@ use crate::policy::planner::{
 use crate::policy::space;
 use crate::stored::command::balance::{self, loads, sizes, weight};
 use crate::stored::command::merges::is_pinned;
-use crate::stored::command::splits::{counts_shards, is_approved, is_enabled};
+use crate::stored::command::splits::{counts_shards, is_approved, is_enabled, spreads_leaders};
 use crate::stored::state::{StateExt, id_of, is_up};
 
 /// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0.
@@ -114,8 +114,13 @@ pub(crate) fn plan_where(
             "skipped {left_out} of {all} groups because they have an unfinished move"
         ));
     }
-    let down = state.nodes.iter().find(|it| it.state() == v1::NodeState::Down && !it.draining);
-    if let Some(id) = down.map(id_of).filter(|_| is_enabled(state))
+    let is_replaced = |node: &v1::NodeRecord| {
+        let mut members = state.groups.iter().flat_map(|group| &group.members);
+        spreads_leaders(state) && members.all(|member| member.node != id_of(node))
+    };
+    let mut down =
+        state.nodes.iter().filter(|it| it.state() == v1::NodeState::Down && !it.draining);
+    if let Some(id) = down.find(|it| !is_replaced(it)).map(id_of).filter(|_| is_enabled(state))
         && planned.unmet.iter().any(|goal| goal.ends_with(planner::TOO_COARSE))
     {
         planned.unmet.push(format!("further splits wait until node {id} is up or removed"));
@@ -210,6 +215,10 @@ pub(crate) fn limits_for(
     let mut limits = in_units_of(None);
     if let Some(sizes) = sizes(state) {
         limits.copies = measured(in_units_of(Some(sizes)).copies);
+        // Leader zones leave some nodes idle on purpose. With one replica, the rule would defeat balancing by size.
+        if spreads_leaders(state) && state.leader_zones.is_empty() && state.replication > 1 {
+            limits.leadable_shards = Some(limits.leads.iter().map(Limit::whole_share).collect());
+        }
     }
     if let Some(loads) = loads(state) {
         limits.leads = measured(in_units_of(Some(loads)).leads);
@@ -218,6 +227,7 @@ pub(crate) fn limits_for(
     // Splits for load make smaller groups, with which the planner would even out the last differences in size.
     limits.is_settled = is_settled(state, nodes, groups);
     if limits.is_settled {
+        limits.leadable_shards = None;
         let all = groups.iter().map(|group| Measure::Size.of(group)).sum();
         for limit in &mut limits.copies {
             *limit = Limit { low: 0, high: all, fair: all, ..*limit };
@@ -252,6 +262,9 @@ pub(crate) fn settled_hash(
     for PlanNode { id, weight, zone, .. } in nodes.iter().filter(|node| node.state == NodeState::Up)
     {
         parts.push(format!("{} {weight} {zone} {}", id.0, held.get(id).unwrap_or(&0)));
+    }
+    if spreads_leaders(state) && sizes(state).is_some() {
+        parts.push("leadable".to_owned());
     }
     hash(parts.join(",").as_bytes())
 }

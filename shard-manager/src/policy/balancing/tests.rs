@@ -1,6 +1,7 @@
 //! Tests of balancing by size and load, from the measurements to the resulting table.
 
 mod days;
+mod leadable;
 mod world;
 
 use std::sync::Arc;

@@ -64,6 +64,11 @@ impl Limit {
         (self.milli + MILLI / 2) / MILLI
     }
 
+    /// The share, rounded down to whole shards.
+    pub(crate) fn whole_share(&self) -> u64 {
+        self.milli / MILLI
+    }
+
     /// The load in relation to the share, for comparing nodes.
     pub(crate) fn usage(&self, load: u64) -> u64 {
         load * MILLI * MILLI / self.milli
@@ -125,6 +130,8 @@ impl Sub for Penalty {
 pub struct Limits {
     pub leads: Vec<Limit>,
     pub copies: Vec<Limit>,
+    /// If set, each node's replicas must let it lead this many shards, even if that breaks the limits of the copies.
+    pub leadable_shards: Option<Vec<u64>>,
     /// The total of the stored loads, if there are any.
     pub requests_per_second: Option<u64>,
     /// Whether the replicas are settled, so that none moves for balance.

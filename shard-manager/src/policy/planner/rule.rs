@@ -34,6 +34,8 @@ pub enum Rule {
     Size { node: NodeId, bytes: u64, percent: u64 },
     /// A node leads too little or too much of the stored load (rule 3).
     Load { node: NodeId, rate: u64, percent: u64 },
+    /// A node holds too few shards, or only the same ones as other nodes, to lead its share of them.
+    Leadable { node: NodeId },
     /// Neither node's quota requires the step, but it lets other nodes reach theirs.
     Exchange,
     /// The current preferred leader is leaving the group.
@@ -83,6 +85,9 @@ impl fmt::Display for Rule {
                     f,
                     "node {node} has a stored load of {rate} requests/s, about {percent} % of its share"
                 )
+            }
+            Self::Leadable { node } => {
+                write!(f, "node {node} holds too few shards to lead its share of them")
             }
             Self::Exchange => {
                 f.write_str("this is the cheapest way for other nodes to reach their quotas")

@@ -8,10 +8,13 @@
 //! Stored loads never cause a change. They only choose among the changes that size calls for, so that a new node gets
 //! replicas of hot groups, which it can then lead.
 //!
+//! With stored sizes, no change may raise the shortfall of shards to lead (`leadable`). If one remains at the end, the
+//! nodes concerned take the replicas with the least data per shard, whatever their limits.
+//!
 //! Under constraints, `fit` makes the first step, and vetoes changes.
 //!
-//! Invariant: the search makes a change only if it reduces the penalty, which depends on nothing but the table. It
-//! therefore ends, and finds nothing to change in its own result.
+//! Invariant: the search makes a change only if it reduces the shortfall, or else the penalty without raising the
+//! shortfall. Both depend on nothing but the table, so the search ends, and finds nothing to change in its own result.
 
 mod fit;
 
@@ -20,6 +23,7 @@ use std::collections::BTreeSet;
 
 use super::cluster::Cluster;
 use super::constraints::{Constraints, Margin};
+use super::leadable::shortfall;
 use super::limits::{Limit, Penalty};
 
 /// The least drift per copied unit of a stored size. A move must narrow a gap that exceeds its size by 5 % of a share.
@@ -90,7 +94,7 @@ impl<'a> Spread<'a> {
     }
 
     pub fn even_out(&mut self) {
-        while self.pass(Self::best_move) || self.pass(Self::best_swap) {}
+        while self.pass(Self::best_move) || self.pass(Self::best_swap) || self.reduce_shortfall() {}
     }
 
     /// The cheapest way to make `to` a member of the group without raising the penalty. The node stays in the groups
@@ -212,6 +216,33 @@ impl<'a> Spread<'a> {
         has_changed
     }
 
+    /// Makes the cheapest move that lets the nodes lead more of their shares. Returns whether there was one.
+    fn reduce_shortfall(&mut self) -> bool {
+        let before = shortfall(self.cluster, &self.members);
+        let arrivals = before.nodes.iter().flat_map(|node| self.arrivals(*node));
+        let mut candidates: Vec<Move> = arrivals.filter(|step| self.is_allowed(*step)).collect();
+        candidates.sort_by_cached_key(|&Move { group, from, to }| {
+            let view = &self.cluster.groups[group];
+            let size = view.size();
+            let useful_shards = u64::from(view.group.shards).clamp(1, before.shards);
+            let drift = self.limits[from].drift(self.copies[from], self.copies[from] - size)
+                + self.limits[to].drift(self.copies[to], self.copies[to] + size);
+            (size / useful_shards, self.carries_load(group, from), drift, self.cost(group, to))
+        });
+        let mut exchanges = candidates.into_iter().map(|step| (step, None));
+        let found = exchanges.find(|exchange| self.shortfall_after(*exchange) < before.shards);
+        found.map(|exchange| self.apply(exchange)).is_some()
+    }
+
+    fn shortfall_after(&self, exchange: Exchange) -> u64 {
+        let mut members = self.members.clone();
+        for Move { group, from, to } in moves(exchange) {
+            members[group].retain(|member| *member != from);
+            members[group].push(to);
+        }
+        shortfall(self.cluster, &members).shards
+    }
+
     fn best_move(&self, node: usize) -> Option<Exchange> {
         if self.copies[node] > self.limits[node].high {
             let to_all =
@@ -255,7 +286,7 @@ impl<'a> Spread<'a> {
                 || self.may_rebalance(Move { group, from, to }, Margin::TwoReserves))
     }
 
-    /// The best of the allowed exchanges that reduce the penalty.
+    /// The best of the allowed exchanges that reduce the penalty without raising the shortfall.
     fn best(&self, exchanges: impl Iterator<Item = Exchange>) -> Option<Exchange> {
         let rate = |exchange: Exchange| {
             let (copies, drift, ring) = self.rank(exchange, Penalty::lt)?;
@@ -265,7 +296,16 @@ impl<'a> Spread<'a> {
                 (drops_home, self.moved_replicas(exchange), self.load_drift(exchange));
             (!is_wasteful).then_some(((copies, for_leaders, drift, ring), exchange))
         };
-        exchanges.filter_map(rate).min().map(|(_, exchange)| exchange)
+        let rated = exchanges.filter_map(rate);
+        if self.cluster.limits.is_none_or(|limits| limits.leadable_shards.is_none()) {
+            return rated.min().map(|(_, exchange)| exchange);
+        }
+        // The shortfall is costly to compute, so the exchanges are checked in order until one passes.
+        let mut rated: Vec<_> = rated.collect();
+        rated.sort_unstable();
+        let before = shortfall(self.cluster, &self.members).shards;
+        let mut best_first = rated.into_iter().map(|(_, exchange)| exchange);
+        best_first.find(|exchange| self.shortfall_after(*exchange) <= before)
     }
 
     /// With stored figures, how many replicas of the group the plan moves already. If whole groups moved, the old and

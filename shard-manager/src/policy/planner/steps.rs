@@ -17,6 +17,7 @@ use annulus_types::NodeId;
 
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
+use super::leadable::shortfall;
 use super::limits::Limit;
 use super::model::{Measure, NodeState, Priority, Step, StepKind};
 use super::rule::Rule;
@@ -58,17 +59,23 @@ pub(super) fn draft(cluster: &Cluster<'_>, choices: &[Option<Choice>]) -> Drafts
 struct Counts {
     homes: Vec<(u64, u64)>,
     replicas: Vec<(u64, u64)>,
+    /// The indexes of the nodes that hold too few shards to lead their shares.
+    underused: Vec<usize>,
 }
 
 impl Counts {
     fn of(cluster: &Cluster<'_>) -> Self {
         let quotas = |all: &[u64]| all.iter().map(|quota| (0, *quota)).collect();
         let shares = |all: &[Limit]| all.iter().map(|limit| (0, limit.share())).collect();
+        let underused = shortfall(cluster, &[]).nodes;
         let mut counts = match cluster.limits {
-            Some(limits) => Self { homes: shares(&limits.leads), replicas: shares(&limits.copies) },
+            Some(limits) => {
+                Self { homes: shares(&limits.leads), replicas: shares(&limits.copies), underused }
+            }
             None => Self {
                 homes: quotas(&cluster.quotas.homes),
                 replicas: quotas(&cluster.quotas.targets),
+                underused,
             },
         };
         for view in &cluster.groups {
@@ -331,6 +338,13 @@ impl Draft<'_> {
         let widens = cluster.zone_name(to).is_some_and(|zone| !zones.contains(zone));
         if widens && zones.len() < possible {
             return Rule::Zones { used: zones.len(), possible };
+        }
+        if let Some(at) = cluster.position(to).filter(|at| self.counts.underused.contains(at)) {
+            let (size, share) = self.counts.replicas[at];
+            // Size is the plainer reason for a node that is also below its share of the data.
+            if size >= share {
+                return Rule::Leadable { node: to };
+            }
         }
         if let Some(rule) = self.measured(Measure::Size, from, to) {
             return rule;

@@ -3,6 +3,7 @@
 mod constrained;
 mod edges;
 mod flows;
+mod leadable;
 mod optimality;
 mod properties;
 mod released;

@@ -28,7 +28,7 @@ pub struct Changes {
     pub figures: u32,
     pub splits: u32,
     pub merges: u32,
-    /// The splits and merges that undo an earlier one for the same nodes.
+    /// The splits and merges that undo an earlier one for the same nodes and stored figures.
     pub reversals: u32,
     pub homes: u32,
     pub copies: u32,
@@ -43,7 +43,7 @@ pub struct World {
     balancer: Balancer,
     pub now_ms: u64,
     draws: u64,
-    /// The two parts of each split and merge since the last join.
+    /// The two parts of each split and merge since the last join or change of the stored figures.
     divisions: BTreeSet<BTreeSet<BTreeSet<u64>>>,
     pub bytes: Vec<u64>,
     /// Each report differs from these by up to a tenth.
@@ -54,8 +54,17 @@ pub struct World {
 impl World {
     /// Starts with three nodes and grows, so that the groups are unequal, as they are in practice.
     pub fn new(nodes: u32, seed: u64) -> Self {
+        Self::grown(3, nodes, seed)
+    }
+
+    /// Starts with all nodes.
+    pub fn founded(nodes: u32, seed: u64) -> Self {
+        Self::grown(nodes, nodes, seed)
+    }
+
+    fn grown(founders: u32, nodes: u32, seed: u64) -> Self {
         let machine_version = BALANCE_VERSION.into();
-        let plan = v1::Plan { lanes: 1, growth: true, machine_version, ..plan_of(3) };
+        let plan = v1::Plan { lanes: 1, growth: true, machine_version, ..plan_of(founders) };
         let mut world = Self {
             state: Arc::new(from_plan(&plan).unwrap()),
             observed: ObservedState::new(0),
@@ -69,9 +78,14 @@ impl World {
             rates: vec![0; SHARDS],
             changes: Changes::default(),
         };
+        world.set_spreads_leaders(true);
         world.grow(nodes);
         world.run(12);
         world
+    }
+
+    pub fn set_spreads_leaders(&mut self, is_set: bool) {
+        Arc::make_mut(&mut self.state).growth.as_mut().unwrap().spreads_leaders = is_set;
     }
 
     pub fn below(&mut self, bound: usize) -> usize {
@@ -123,6 +137,7 @@ impl World {
             requests: (0..SHARDS).map(noisy).collect(),
             bytes: self.bytes.clone(),
             history_bytes: Default::default(),
+            load_units: Vec::new(),
             interval_ms: MINUTE_MS,
         };
         self.observed.meter.record(&self.state, &led, self.now_ms);
@@ -187,6 +202,8 @@ impl World {
         self.changes.figures += proposals.len() as u32;
         if proposals.is_empty() {
             proposals = splitter.next(turn, state, &observed.corrupt(state), now.group_ms);
+        } else {
+            self.divisions.clear();
         }
         if proposals.is_empty() {
             proposals.extend(merge);
