@@ -237,3 +237,19 @@ async fn kills_count_as_crashes_and_orderly_restarts_do_not() {
         assert_eq!(reply.get_ref().nodes[0].crashes_at_ms.len(), 1, "killed: {is_crash}");
     }
 }
+
+#[tokio::test]
+async fn drain_still_asks_if_its_warning_cannot_connect_but_not_after_a_usage_error() {
+    // A socket that is bound but does not listen refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let drain = format!("{KVCTL} node drain 1 --timeout 300ms --endpoints");
+    let shown = decline_at_a_terminal(&format!("{drain} {}", closed.local_addr().unwrap())).await;
+    let (warning, answer) = shown.split_once("[y/N]").unwrap_or_else(|| panic!("{shown}"));
+    assert!(warning.contains("warning: slow nodes were not checked"), "{shown}");
+    assert!(answer.contains("nothing was changed"), "{shown}");
+
+    let shown = decline_at_a_terminal(&format!("{drain} 127.0.0.1:port")).await;
+    assert!(shown.contains("error") && shown.contains("127.0.0.1:port"), "{shown}");
+    assert!(!shown.contains("[y/N]"), "{shown}");
+}

@@ -11,9 +11,10 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from annulus._router import Router
 from annulus._types import token_of
 from annulus.aio import Client
-from cluster import PATIENCE, Cluster, Forward, Proxy, lose_reply, lose_request, proxy_to, start, wait_until
+from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_reply, lose_request, proxy_to, start, wait_until
 
 import annulus
 from annulus import _pb as pb
@@ -72,6 +73,28 @@ def test_a_new_writer_is_opened_at_the_leader(proxy: Proxy, nodes: list[Proxy]) 
             await client.put(KEYS[0], "again")
             assert "OpenWriter" in nodes[0].calls
             assert "OpenWriter" not in proxy.calls
+
+    asyncio.run(main())
+
+
+def test_a_slow_writer_leaves_the_write_its_full_direct_attempt(
+    proxy: Proxy, nodes: list[Proxy], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits: dict[str, float] = {}
+    attempt = Router.attempt
+
+    def record_limit(router: Router, node: int, method: str, *arguments):
+        limits[method] = arguments[2]
+        return attempt(router, node, method, *arguments)
+
+    async def main() -> None:
+        async with routed(proxy) as client:
+            client._writers._writers.clear()
+            nodes[0].rules["OpenWriter"] = lose_request
+            proxy.rules["OpenWriter"] = first(lose_request)
+            monkeypatch.setattr(Router, "attempt", record_limit)
+            await client.put(KEYS[0], "again")
+            assert limits["Kv/Put"] == limits["Kv/OpenWriter"]
 
     asyncio.run(main())
 

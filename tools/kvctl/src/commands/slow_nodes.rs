@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use annulus_client::{Client, Error};
+use annulus_client::{Client, Error, ErrorKind};
 use annulus_health::{Cluster, SlowNodes};
 use annulus_proto::v1::node_change::Change;
 use tokio::time::timeout;
@@ -53,10 +53,12 @@ pub async fn warn_before_prompt(context: &Context, change: &AdminChange) -> Resu
     | AdminChange::Leader(..)
     | AdminChange::Balance = change
     {
-        // Invalid credentials end the command here, because a pipe cannot be read again.
+        // Unreadable credentials end the command here, because a pipe cannot be read again.
         context.builder().await?;
         let warning = match context.connect().await {
             Ok(client) => warning_for(&client, context.limit, change).await,
+            // The change itself would fail for the same reason.
+            Err(error) if matches!(error.kind, ErrorKind::BadRequest { .. }) => return Err(error),
             Err(error) => Some(unchecked(error)),
         };
         // Without a terminal there is no prompt either.

@@ -246,3 +246,26 @@ fn leaders_that_leave_slow_syncs_prefer_another_zone_to_a_voter_that_replies_lat
     pass(&mut world, 20_000);
     assert_eq!(led_by(&world, 3), groups);
 }
+
+#[test]
+fn outgoing_leader_hands_over_to_a_second_slow_node_last() {
+    for place in [1, 2] {
+        let mut world = World::new(5, 3);
+        pass(&mut world, 10_000);
+        let group = world.state.groups[0].clone();
+        let (slow, fast) = (group.members[place].node, group.members[3 - place].node);
+        let ignored =
+            SlowMark::Ignored { at_least_until_ms: 0, may_displace: false, is_recovering: false };
+        world.slow_disks.insert(outsider(&world));
+        pass(&mut world, 3_000);
+        world.observations.set_slow_mark(slow, Some(ignored));
+        assert!(world.observations.is_slow_too(&world.state, slow));
+
+        let view = super::super::view::View::new(&world.state, &world.observations, world.now);
+        let leader = view.leader(group.id).unwrap();
+        assert_eq!(
+            [0, 1].map(|tried| view.successor(leader, &group, tried)),
+            [fast, slow].map(Some)
+        );
+    }
+}
