@@ -31,6 +31,8 @@ use annulus_peers::{ManagerEpoch, Speeds};
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
+use annulus_raft::CpuUse;
+use annulus_runtime::Blocking;
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId};
 use tonic::transport::Channel;
@@ -46,6 +48,7 @@ use crate::report::health::Readiness;
 use crate::report::replicas::ReplicaReporter;
 use crate::report::startup;
 use crate::view::ClusterView;
+use crate::{cgroup, process};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval for a few seconds after the quotas have changed, or when a prefix is about to overshoot its limit.
@@ -182,6 +185,8 @@ impl HeartbeatSender {
                 _ = self.local.env.tasks.stop_requested() => {}
             }
         }
+        // A paused deletion would delay the shutdown.
+        self.pace_rebalancing(&[]);
     }
 
     /// Warns if the node's zone or weight differs from its record, once for each difference.
@@ -236,6 +241,7 @@ impl HeartbeatSender {
                 self.handle_reply(cluster, &reply).await;
                 self.compare_disks(sync_us, reply.peer_sync_us);
                 self.compare_flags();
+                self.pace_rebalancing(&reply.yielding_groups);
                 // A policy belongs to a cluster, so it is stored only after the node has joined.
                 has_new_policy = self.view.host().is_some() && self.policy.update(&mut reply).await;
                 Attempt::Answered
@@ -270,6 +276,18 @@ impl HeartbeatSender {
             serving.quotas.set_policy(policy);
         }
         serving.quotas.on_heartbeat(sent, &reply.quota_totals)
+    }
+
+    /// Lets the copies of `groups` yield to requests. Work takes no time in a simulation, so nothing is paced there.
+    fn pace_rebalancing(&self, groups: &[u64]) {
+        let is_real = self.local.env.blocking == Blocking::Aside;
+        let Some(host) = self.view.host().filter(|_| is_real) else { return };
+        if groups.is_empty() {
+            return host.pacer().stop();
+        }
+        let millicores = cgroup::millicores(&cgroup::read).unwrap_or(process::cores() * 1_000);
+        let used = Duration::from_micros(process::cpu_us());
+        host.pace_rebalancing(groups, CpuUse { used, millicores });
     }
 
     /// Updates whether the node asks not to lead because of its replies or lookups.

@@ -198,14 +198,14 @@ impl HostStarter {
         env.tasks.spawn_until_stop("child opener", children);
         let remains = Arc::clone(&self.replicas).watch_remains(Arc::clone(&host));
         env.tasks.spawn_until_stop("merge remains", remains);
-        let watching = Arc::clone(&self.replicas).watch_epoch(host);
+        let watching = Arc::clone(&self.replicas).watch_epoch(Arc::clone(&host));
         env.tasks.spawn("eras", OnEnd::StopNode, watching);
         env.tasks.spawn(
             "shard creator",
             OnEnd::StopNode,
             Arc::clone(&self.replicas).create_shards(),
         );
-        let sweeping = sweep(env.clone(), Arc::clone(&self.store.shards));
+        let sweeping = sweep(env.clone(), Arc::clone(&self.store.shards), host);
         env.tasks.spawn("prefix sweeper", OnEnd::StopNode, sweeping);
         self.bootstrap.resume();
         self.adoption.resume();
@@ -214,12 +214,13 @@ impl HostStarter {
 }
 
 /// Periodically deletes data left behind by replaced shard copies and interrupted snapshot installations (E3, E6).
-async fn sweep(env: Env, shards: Arc<Shards>) {
+async fn sweep(env: Env, shards: Arc<Shards>, host: Arc<Host>) {
     let mut ticker = env.clock.interval(SWEEP_INTERVAL);
     while !env.tasks.is_stopping() {
         ticker.tick().await;
-        let shards = Arc::clone(&shards);
-        match env.blocking.run(move || shards.sweep()).await {
+        let (shards, host) = (Arc::clone(&shards), Arc::clone(&host));
+        let sweep = move || shards.sweep_paced(&mut host.pacer().meter(None));
+        match env.blocking.run(sweep).await {
             Ok(Ok(0)) => {}
             Ok(Ok(prefixes)) => tracing::info!(prefixes, "deleted unreferenced data"),
             Ok(Err(error)) => tracing::warn!(%error, "failed to delete unreferenced data"),

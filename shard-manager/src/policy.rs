@@ -6,7 +6,8 @@
 //! - [`schedule`] decides when to plan, and `backoff` delays failed moves. [`planner`] computes the steps, which
 //!   [`planner_adapter`] turns into moves. [`voters`] plans for the manager's own group.
 //! - `space` tells the planner and the executor how much the disks can take.
-//! - [`executor`] advances the running moves, and `leader_zones` gives it the preferred leaders.
+//! - [`executor`] advances the running moves, and `leader_zones` gives it the preferred leaders. `yielding` says which
+//!   moves may yield to requests.
 //! - [`growth`] splits groups, and `merging` merges them.
 //! - `balancing` stores the shards' sizes and loads if `shares` finds them uneven, as often as `pacing` allows.
 //! - `recovery` replaces groups that have lost their majority, [`adopt`] rebuilds a lost manager, and `rebuild` counts
@@ -36,3 +37,4 @@ pub(crate) mod space;
 pub(crate) mod usage;
 pub mod voters;
 pub mod what_if;
+pub(crate) mod yielding;

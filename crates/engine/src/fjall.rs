@@ -436,6 +436,14 @@ impl Engine for FjallEngine {
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
+        self.delete_range_paced(range, &mut || {})
+    }
+
+    fn delete_range_paced(
+        &self,
+        range: Range<Bytes>,
+        pause: &mut dyn FnMut(),
+    ) -> Result<(), EngineError> {
         self.shared.drain()?;
         let Range { start: mut from, end } = range;
         while from < end {
@@ -455,6 +463,8 @@ impl Engine for FjallEngine {
             self.shared.merge(changes)?;
             // Stay far below the backlog at which apply pauses.
             self.wait_for_backlog(self.shared.generation_bytes);
+            drop(tree);
+            pause();
         }
         Ok(())
     }

@@ -207,6 +207,15 @@ pub trait Engine: Send + Sync + Debug {
     /// only on ranges that no shard record refers to any more (E3).
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError>;
 
+    /// Like [`Engine::delete_range`], but calls `pause` after each chunk, while it holds no lock or snapshot.
+    fn delete_range_paced(
+        &self,
+        range: Range<Bytes>,
+        pause: &mut dyn FnMut(),
+    ) -> Result<(), EngineError> {
+        self.delete_range(range).inspect(|()| pause())
+    }
+
     /// Returns once all earlier batches would survive a power loss, as far as the engine can guarantee. See
     /// [`Engine::is_crash_safe`] for whether to rely on that (E1).
     fn make_durable(&self) -> Result<(), EngineError>;

@@ -17,6 +17,7 @@ mod log_purge;
 pub(crate) mod open;
 pub(crate) mod options;
 pub(crate) mod polls;
+mod rebalancing;
 pub(crate) mod recovery;
 mod replica_tasks;
 mod retention;

@@ -68,6 +68,7 @@ pub use metrics::work::WriteStats;
 pub use proposal::{Answer, Outbox, Proposal, ProposalResult, Proposed};
 pub use replica::digest::Digest;
 pub use replica::disk_space::DiskSpace;
+pub use snapshot::pacer::{CpuUse, Pacer};
 pub use snapshot::store::{COMPACTION_BYTES, space_for_copies};
 pub use transport::server::FrameStream;
 

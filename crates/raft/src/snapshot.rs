@@ -17,6 +17,7 @@
 //!    Raft instance is built.
 //!
 //! Steps 2 to 4 are rate-limited ([`throttle`]). They may take any time while they make progress ([`activity`]).
+//! The export of a rebalance also yields the CPU to requests ([`pacer`]).
 //!
 //! # Invariants
 //!
@@ -36,6 +37,7 @@ pub(crate) mod activity;
 pub(crate) mod export;
 pub(crate) mod files;
 pub(crate) mod install;
+pub(crate) mod pacer;
 pub(crate) mod rebuild;
 pub(crate) mod retained;
 pub(crate) mod store;
@@ -308,11 +310,18 @@ impl SnapshotView {
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
                 let syncs = matches!(purpose, Purpose::Checkpoint) || pace.period().is_active();
+                let may_yield =
+                    matches!(purpose, Purpose::Transfer(_)) && pace.period().is_active();
+                let (store, group) = (Arc::clone(&self.store), self.group);
                 let copy = move || {
+                    let mut pay = store.pacer.meter(Some(group));
                     let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer)?;
                     // The kernel would write all chunks in one burst, behind which the log waits.
                     if syncs && writer.bytes() - before >= MIN_SYNCED_BYTES as u64 {
                         writer.sync()?;
+                    }
+                    if may_yield {
+                        pay();
                     }
                     Ok((writer, rest))
                 };

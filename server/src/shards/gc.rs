@@ -69,6 +69,11 @@ impl Shards {
     /// prefixes. Blocks, possibly for a long time, and also until a concurrent sweep has finished. The next call retries
     /// the prefixes that fail.
     pub fn sweep(&self) -> Result<usize, EngineError> {
+        self.sweep_paced(&mut || {})
+    }
+
+    /// Like [`Shards::sweep`], but calls `pause` after each chunk of rows.
+    pub fn sweep_paced(&self, pause: &mut dyn FnMut()) -> Result<usize, EngineError> {
         let _sweeping = self.deletions.sweeping.lock();
         let free = self.deletions.take_unpinned();
         if free.is_empty() {
@@ -82,7 +87,7 @@ impl Shards {
             if kept.contains(prefix) {
                 retry(prefix);
             } else {
-                let result = self.engine.delete_range(key::data_range(*prefix));
+                let result = self.engine.delete_range_paced(key::data_range(*prefix), pause);
                 let result = result.inspect_err(|_| retry(prefix));
                 deleted = deleted.and_then(|count| result.map(|()| count + 1));
             }

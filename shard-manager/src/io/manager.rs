@@ -25,7 +25,7 @@ use crate::policy::adopt::held_replicas;
 use crate::policy::executor::Now;
 use crate::policy::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
 use crate::policy::usage::Usage;
-use crate::policy::{rebuild, slow_marks};
+use crate::policy::{rebuild, slow_marks, yielding};
 use crate::stored::command::Outcome;
 use crate::stored::command::nodes::{Admission, admission, last_copy, outdated};
 use crate::stored::machine::{ManagerMachine, operation_of, outcome_of};
@@ -89,6 +89,7 @@ impl LeaderState {
         let (observed, id) = (&self.observations, request.info.as_ref().map_or(0, |info| info.id));
         reply.peer_sync_us = request.sync_us.and_then(|_| observed.peer_sync_us(state, id, now_ms));
         reply.admitted = true;
+        reply.yielding_groups = yielding::groups(state, observed, now.group_ms);
         reply.policy = auth::update_for(state, request);
         reply.quota_totals = self.usage.record(state, &request.groups, now_ms);
         let is_heard =

@@ -246,7 +246,14 @@ impl DigestWorker {
         for part in views {
             let (id, machine) = (part.id, Arc::clone(&self.machine));
             let (store, group) = (Arc::clone(&self.store), self.stream.group);
-            let hash = move || hash_of(machine.as_ref(), part, &|| store.activity.hashed(group));
+            let hash = move || {
+                let mut pay = store.pacer.meter(Some(group));
+                let mut on_chunk = || {
+                    store.activity.hashed(group);
+                    pay();
+                };
+                hash_of(machine.as_ref(), part, &mut on_chunk)
+            };
             let hash = self.store.run(hash).await?;
             files.push((id, hash));
         }
@@ -255,7 +262,7 @@ impl DigestWorker {
 }
 
 /// Hashes the rows that make up one snapshot file, and releases their engine views.
-fn hash_of(machine: &dyn Machine, part: Part, on_chunk: &dyn Fn()) -> io::Result<u128> {
+fn hash_of(machine: &dyn Machine, part: Part, on_chunk: &mut dyn FnMut()) -> io::Result<u128> {
     let Part { id, views } = part;
     let (views, buffer) = (views.into(), BytesMut::new());
     let mut rows = Rows { machine, on_chunk, file: id, views, rest: None, buffer };
@@ -265,7 +272,7 @@ fn hash_of(machine: &dyn Machine, part: Part, on_chunk: &dyn Fn()) -> io::Result
 /// Reads the rows that make up one snapshot file as a byte stream.
 struct Rows<'a> {
     machine: &'a dyn Machine,
-    on_chunk: &'a dyn Fn(),
+    on_chunk: &'a mut dyn FnMut(),
     file: u64,
     /// The key ranges that have not been read yet.
     views: VecDeque<(Range<Bytes>, Arc<dyn View>)>,

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::activity::Activity;
+use super::pacer::Pacer;
 use super::retained;
 use super::throttle::Throttle;
 
@@ -70,6 +71,7 @@ pub(crate) struct SnapshotStore {
     /// One send permit per receiving node.
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) throttle: Throttle,
+    pub(crate) pacer: Pacer,
     pub(crate) activity: Activity,
     pub(crate) is_engine_crash_safe: bool,
     /// The node's disk reserve (N4).
@@ -103,6 +105,7 @@ impl SnapshotStore {
             cuts: Arc::new(Semaphore::new(MAX_CUTS)),
             turns: Mutex::default(),
             throttle: Throttle::new(rate),
+            pacer: Pacer::default(),
             activity: Activity::default(),
             is_engine_crash_safe,
             reserve_bytes: AtomicU64::new(0),

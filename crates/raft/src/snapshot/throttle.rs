@@ -117,9 +117,12 @@ impl Throttle {
         self.rate.store(rate, Ordering::Relaxed);
     }
 
+    pub(crate) fn is_limited(&self) -> bool {
+        self.rate.load(Ordering::Relaxed) > 0
+    }
+
     pub(crate) fn begin(&self) -> ThrottlePeriod {
-        let is_limited = self.rate.load(Ordering::Relaxed) > 0;
-        let min_until = is_limited.then(|| Instant::now() + MIN_THROTTLE_PERIOD);
+        let min_until = self.is_limited().then(|| Instant::now() + MIN_THROTTLE_PERIOD);
         ThrottlePeriod { min_until, is_unbounded: true }
     }
 

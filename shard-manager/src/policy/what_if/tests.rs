@@ -69,6 +69,7 @@ fn watch_history_is_predicted_apart_from_the_live_bytes() {
             bytes: vec![SHARD_BYTES; 128],
             history_bytes,
             requests: vec![0; 128],
+            load_units: Vec::new(),
             interval_ms: 1_000,
         };
         let mut meter = Meter::default();

@@ -1,0 +1,228 @@
+//! Limits the CPU time that rebalancing takes from requests.
+//!
+//! A rebalance adds capacity only when it ends, but the nodes that give replicas away pay for every row that they
+//! export, hash and delete. That work shares what the node's other work leaves of [`BUSY_PERCENT`] of its cores, and at
+//! least [`MIN_PERCENT`], so that it finishes on a saturated node too.
+//!
+//! Only the groups that the manager names yield, and only while it keeps naming them. Repairs, drains and the moves of
+//! an older manager therefore keep their pace.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use annulus_runtime::{BootTime, Clock};
+use annulus_types::GroupId;
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+
+const BUSY_PERCENT: u64 = 80;
+const MIN_PERCENT: u64 = 15;
+/// How long an update lasts. A node gets two per second.
+const UPDATE_TTL: Duration = Duration::from_secs(3);
+/// The CPU use is measured over at least this time.
+const MIN_SAMPLE: Duration = Duration::from_millis(250);
+/// No chunk waits for longer, so a copy never looks stalled.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// A pause checks this often whether pacing has ended.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The CPU time of the process, and the cores that it may use.
+#[derive(Clone, Copy, Debug)]
+pub struct CpuUse {
+    pub used: Duration,
+    pub millicores: u32,
+}
+
+/// The budget that all rebalancing on a node shares.
+#[derive(Debug, Default)]
+pub struct Pacer {
+    budget: Mutex<Option<Budget>>,
+}
+
+#[derive(Debug)]
+struct Budget {
+    clock: Clock,
+    groups: BTreeSet<GroupId>,
+    expires: BootTime,
+    /// In millionths of a core.
+    share: u64,
+    /// When the work so far is paid for.
+    paid_until: BootTime,
+    /// The time and the process's CPU time at the last measurement, and the paced CPU time since then.
+    sampled: (BootTime, Duration),
+    paced: Duration,
+}
+
+impl Budget {
+    fn measure(&mut self, cpu: CpuUse) {
+        let (now, (sampled_at, used_before)) = (self.clock.boot(), self.sampled);
+        let elapsed = now.since(sampled_at);
+        if elapsed < MIN_SAMPLE {
+            return;
+        }
+        let other = cpu.used.saturating_sub(used_before).saturating_sub(self.paced);
+        let other = (other.as_micros() * 1_000_000 / elapsed.as_micros()) as u64;
+        self.share =
+            percent(cpu, BUSY_PERCENT).saturating_sub(other).max(percent(cpu, MIN_PERCENT));
+        self.sampled = (now, cpu.used);
+        self.paced = Duration::ZERO;
+    }
+
+    /// Whether the work of `group` yields. Deleted rows have no group.
+    fn applies_to(&self, group: Option<GroupId>) -> bool {
+        self.clock.boot() < self.expires && group.is_none_or(|group| self.groups.contains(&group))
+    }
+}
+
+/// A percentage of the node's cores, in millionths of a core.
+fn percent(cpu: CpuUse, percent: u64) -> u64 {
+    u64::from(cpu.millicores.max(1)) * 10 * percent
+}
+
+impl Pacer {
+    /// Lets the work of `groups` yield for the next seconds.
+    pub(crate) fn update(&self, clock: &Clock, groups: BTreeSet<GroupId>, cpu: CpuUse) {
+        let (mut budget, now) = (self.budget.lock(), clock.boot());
+        let budget = budget.get_or_insert_with(|| Budget {
+            clock: clock.clone(),
+            groups: BTreeSet::new(),
+            expires: now,
+            // The node counts as busy until it has been measured.
+            share: percent(cpu, MIN_PERCENT),
+            paid_until: now,
+            sampled: (now, cpu.used),
+            paced: Duration::ZERO,
+        });
+        budget.groups = groups;
+        budget.expires = now.plus(UPDATE_TTL);
+        budget.measure(cpu);
+    }
+
+    /// Ends all pauses.
+    pub fn stop(&self) {
+        *self.budget.lock() = None;
+    }
+
+    /// Starts to meter this thread's work for `group`, or for the deletion of rows that no group has any more. Call the
+    /// result on the same thread after each chunk. It blocks until the chunk is paid for.
+    pub fn meter(&self, group: Option<GroupId>) -> impl FnMut() + '_ {
+        let mut started = (thread_cpu_time(), self.now());
+        move || {
+            let (cpu_before, since) = started;
+            let cpu = thread_cpu_time().saturating_sub(cpu_before);
+            if let Some(until) = self.charge(group, cpu, since) {
+                while let Some(left) = self.left(group, until) {
+                    std::thread::sleep(left.min(RECHECK_INTERVAL));
+                }
+            }
+            started = (thread_cpu_time(), self.now());
+        }
+    }
+
+    fn now(&self) -> Option<BootTime> {
+        self.budget.lock().as_ref().map(|budget| budget.clock.boot())
+    }
+
+    /// Accounts for a chunk that began at `since`, and returns when it is paid for. Idle time earns no credit.
+    fn charge(
+        &self,
+        group: Option<GroupId>,
+        cpu: Duration,
+        since: Option<BootTime>,
+    ) -> Option<BootTime> {
+        let mut budget = self.budget.lock();
+        let budget = budget.as_mut().filter(|budget| budget.applies_to(group))?;
+        let now = budget.clock.boot();
+        let price = Duration::from_micros(cpu.as_micros() as u64 * 1_000_000 / budget.share);
+        let paid_until = budget.paid_until.max(since.unwrap_or(now)).plus(price);
+        budget.paid_until = paid_until.min(now.plus(MAX_PAUSE));
+        budget.paced += cpu;
+        Some(budget.paid_until)
+    }
+
+    /// The rest of a pause, unless it is over or pacing has ended.
+    fn left(&self, group: Option<GroupId>, until: BootTime) -> Option<Duration> {
+        let budget = self.budget.lock();
+        let budget = budget.as_ref().filter(|budget| budget.applies_to(group))?;
+        Some(until.since(budget.clock.boot())).filter(|left| !left.is_zero())
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const GROUP: Option<GroupId> = Some(GroupId(7));
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    /// Updates the pacer of a node with one core.
+    fn update(pacer: &Pacer, clock: &Clock, used_ms: u64) {
+        let cpu = CpuUse { used: ms(used_ms), millicores: 1_000 };
+        pacer.update(clock, GROUP.into_iter().collect(), cpu);
+    }
+
+    /// The pause after a chunk that has just ended, and took no wall time.
+    fn pause(pacer: &Pacer, group: Option<GroupId>, cpu_ms: u64) -> Option<Duration> {
+        pacer.left(group, pacer.charge(group, ms(cpu_ms), None)?)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rebalancing_gets_what_other_work_leaves_but_at_least_its_minimum() {
+        for (other_ms, pause_ms) in [(0, 150), (400, 300), (700, 800), (880, 800)] {
+            let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
+            update(&pacer, &clock, 0);
+            assert_eq!(pause(&pacer, GROUP, 120), Some(ms(800)));
+            advance(ms(1_000)).await;
+            update(&pacer, &clock, other_ms + 120);
+            assert_eq!(pause(&pacer, GROUP, 120), Some(ms(pause_ms)), "{other_ms}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn all_work_shares_the_budget_and_no_pause_looks_like_a_stall() {
+        let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
+        update(&pacer, &clock, 0);
+        let since = pacer.now();
+        advance(ms(150)).await;
+        let until = pacer.charge(GROUP, ms(30), since).unwrap();
+        assert_eq!(pacer.left(GROUP, until), Some(ms(50)), "the chunk's own time counts");
+        assert_eq!(pause(&pacer, None, 30), Some(ms(250)));
+        assert_eq!(pause(&pacer, GROUP, 60_000), Some(MAX_PAUSE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_named_groups_yield_and_only_while_the_manager_names_them() {
+        let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
+        assert_eq!(pause(&pacer, None, 30), None);
+        update(&pacer, &clock, 0);
+        assert_eq!(pause(&pacer, Some(GroupId(8)), 30), None);
+        let until = pacer.charge(GROUP, ms(60_000), None).unwrap();
+        advance(UPDATE_TTL).await;
+        assert_eq!(pacer.left(GROUP, until), None);
+        update(&pacer, &clock, 0);
+        assert!(pacer.left(GROUP, until).is_some());
+        pacer.stop();
+        assert_eq!(pacer.left(GROUP, until), None);
+    }
+
+    #[test]
+    fn meter_blocks_its_thread_until_the_work_is_paid_for() {
+        let (pacer, clock) = (Pacer::default(), Clock::real());
+        let started = clock.boot();
+        update(&pacer, &clock, 0);
+        let mut pay = pacer.meter(GROUP);
+        let until = thread_cpu_time() + ms(15);
+        while thread_cpu_time() < until {}
+        pay();
+        assert!(clock.boot().since(started) >= ms(100));
+    }
+}

@@ -1,0 +1,70 @@
+//! Decides which moves may yield to requests on a busy node. The nodes then pace their copies.
+//!
+//! Only a rebalance can wait. It keeps its full pace while any replica needs a repair or a drain, because those may be
+//! waiting for its group or for its nodes.
+
+use std::collections::BTreeSet;
+
+use annulus_proto::v1;
+
+use crate::policy::observed::ObservedState;
+use crate::policy::planner_adapter::{REBALANCE, is_dead};
+use crate::stored::state::StateExt;
+
+/// The data groups whose copies may yield. `now_ms` is on the replicated clock.
+pub(crate) fn groups(state: &v1::ManagerState, observed: &ObservedState, now_ms: u64) -> Vec<u64> {
+    let is_copy = |step: &&v1::Move| step.group != 0 && step.kind() == v1::MoveKind::Reseat;
+    let copies: Vec<&v1::Move> = state.unfinished().filter(is_copy).collect();
+    if copies.is_empty() || copies.iter().any(|step| step.priority != REBALANCE) {
+        return Vec::new();
+    }
+    let corrupt = observed.corrupt(state);
+    let must_go = |member: &v1::MemberRoute| {
+        corrupt.contains(&member.replica)
+            || state.is_lost(member.replica)
+            || state.node(member.node).is_none_or(|it| it.draining || is_dead(state, it, now_ms))
+    };
+    if state.groups.iter().flat_map(|group| &group.members).any(must_go) {
+        return Vec::new();
+    }
+    let groups: BTreeSet<u64> = copies.iter().map(|step| step.group).collect();
+    groups.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::planner_adapter::DRAIN;
+    use crate::stored::state::from_plan;
+    use crate::testing::plan_of;
+
+    #[test]
+    fn rebalance_yields_unless_a_repair_or_a_drain_is_waiting() {
+        let mut rebalancing = from_plan(&plan_of(5)).unwrap();
+        let group = rebalancing.groups[0].id;
+        let step = v1::Move { group, priority: REBALANCE, ..Default::default() };
+        rebalancing.moves = vec![step.clone(), step];
+        let yielding = |change: &dyn Fn(&mut v1::ManagerState), now_ms| {
+            let mut state = rebalancing.clone();
+            change(&mut state);
+            groups(&state, &ObservedState::new(0), now_ms)
+        };
+        assert_eq!(yielding(&|_| {}, 0), [group]);
+        let goes_down =
+            |state: &mut v1::ManagerState| state.nodes[4].set_state(v1::NodeState::Down);
+        assert_eq!(yielding(&goes_down, 1_000), [group]);
+        assert_eq!(yielding(&goes_down, rebalancing.settings().down_after_ms), [0; 0]);
+
+        let member = rebalancing.groups[1].members[0];
+        let reasons: [&dyn Fn(&mut v1::ManagerState); 5] = [
+            &|state| state.moves.clear(),
+            &|state| state.moves[1].priority = 0,
+            &|state| state.moves[1].priority = DRAIN,
+            &|state| state.nodes[4].draining = true,
+            &|state| state.nodes[member.node as usize - 1].lost.push(member.replica),
+        ];
+        for (at, reason) in reasons.into_iter().enumerate() {
+            assert_eq!(yielding(reason, 0), [0; 0], "{at}");
+        }
+    }
+}
