@@ -71,3 +71,5 @@ pub const PACKED_HISTORY_VERSION: u16 = 6;
 
 /// The operation `TrimHistory`, with which a leader shortens the history while a disk is nearly full.
 pub const TRIM_HISTORY_VERSION: u16 = 7;
+/// The manager stores whether it keeps the groups and replicas with which every node can lead its share.
+pub const SPREAD_VERSION: u16 = 7;

@@ -84,6 +84,7 @@ mod orphans;
 mod replace;
 mod round;
 mod slow_nodes;
+mod stand_ins;
 mod undo;
 mod unproven;
 mod view;

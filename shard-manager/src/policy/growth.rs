@@ -7,12 +7,15 @@
 //!    its excess, which is then all that has to move.
 //! 3. If neither applies, and the planner would leave a node above a limit or with far too little to lead, one of the
 //!    busiest node's groups is halved. This stops at six groups per node.
+//! 4. Once no move is due, a node's only group is halved in a cluster of five or more nodes. If that node fails, two
+//!    voters can then share its work. Smaller clusters would gain less than the additional groups cost.
 //!
 //! With stored sizes or loads, `trial` replaces step 3. With stored loads, it also replaces step 2.
 //!
-//! Nodes that are down still count, and step 3 waits for them, so nothing splits during an outage. An upgraded cluster that
-//! keeps its quotas gets only step 1. A split sorts the group's shards by their first node on the ring before it cuts,
-//! so that the planner can place each part near its shards' ring positions.
+//! Nodes that are down count until their replicas are replaced, and steps 3 and 4 wait for them, so nothing splits during
+//! an outage. An upgraded cluster that keeps its quotas gets only step 1, and step 4 needs `spreads_leaders`. A split
+//! sorts the group's shards by their first node on the ring before it cuts, so that the planner can place each part near
+//! its shards' ring positions.
 //!
 //! The policy depends only on the stored state. It runs again after each split, until it asks for none.
 //!
@@ -37,17 +40,21 @@ pub(crate) use status::{leading_splits, status};
 
 use self::draft::Draft;
 use crate::policy::planner::{
-    Limit, Limits, Measure, NodeState, PlanGroup, PlanNode, Rules, limits_of, plan_shards,
+    Constraints, Limit, Limits, Measure, NodeState, PlanGroup, PlanNode, Rules, limits_of,
+    plan_shards,
 };
-use crate::policy::planner_adapter::{WeightSource, keeps_quotas, nodes_of};
+use crate::policy::planner_adapter::{WeightSource, keeps_quotas, nodes_of, plan_steps};
 use crate::stored::command::balance::{self, loads};
-use crate::stored::command::splits::{max_group_bytes, publish};
+use crate::stored::command::merges::is_pinned;
+use crate::stored::command::splits::{max_group_bytes, publish, spreads_leaders};
 use crate::stored::state::{StateExt, is_up, members_on};
 
 /// A group below this percentage of a share is not cut into equal parts.
 const EXCESS_PERCENT: u64 = 170;
 /// Balance never calls for more groups per node than this.
 const MAX_GROUPS_PER_NODE: usize = 6;
+/// The smallest cluster in which every node is the home of two groups.
+const MIN_NODES_TO_SPREAD: usize = 5;
 /// One group is split for this many missed limits, which saves predictions for large clusters most of their rounds.
 const MISSES_PER_SPLIT: usize = 4;
 
@@ -55,18 +62,21 @@ const MISSES_PER_SPLIT: usize = 4;
 #[must_use]
 pub fn needed(state: &v1::ManagerState, weights: WeightSource) -> Vec<v1::Split> {
     // At time 0, no node has been down for long enough to count as dead.
-    let nodes = nodes_of(state, 0, weights);
-    let up: Vec<PlanNode> = nodes.iter().filter(|it| it.state == NodeState::Up).cloned().collect();
-    if up.is_empty() {
-        return Vec::new();
-    }
-    let mut draft = Draft::new(state, &up);
+    let mut nodes = nodes_of(state, 0, weights);
     // The quotas leave out a node that is down and has been replaced.
     let is_present = |node: &&PlanNode| {
         state.node(node.id.0).is_some_and(is_up)
             || state.groups.iter().any(|group| members_on(group, node.id.0).next().is_some())
     };
     let present: Vec<PlanNode> = nodes.iter().filter(is_present).cloned().collect();
+    if spreads_leaders(state) {
+        nodes.clone_from(&present);
+    }
+    let up: Vec<PlanNode> = nodes.iter().filter(|it| it.state == NodeState::Up).cloned().collect();
+    if up.is_empty() {
+        return Vec::new();
+    }
+    let mut draft = Draft::new(state, &up);
     let is_coarse = keeps_quotas(state, &present, &draft.groups);
     let limit = max_group_bytes(state);
     while let Some(at) = draft.largest(|group| group.bytes, |group| group.bytes > limit) {
@@ -95,16 +105,55 @@ pub fn needed(state: &v1::ManagerState, weights: WeightSource) -> Vec<v1::Split>
         stored.sizes.is_some() || stored.loads.is_some() || stored.settled_hash.is_some()
     });
     let max_groups = MAX_GROUPS_PER_NODE * up.len();
+    let is_waiting = if has_figures || spreads_leaders(state) {
+        present.iter().filter_map(|node| state.node(node.id.0)).any(is_missed)
+    } else {
+        state.nodes.iter().any(is_missed)
+    };
+    if is_waiting {
+        return draft.splits;
+    }
     if has_figures {
-        if !present.iter().filter_map(|node| state.node(node.id.0)).any(is_missed) {
-            trial::relieve(&mut draft, state, &present, max_groups);
-        }
-    } else if !state.nodes.iter().any(is_missed) && draft.groups.len() < max_groups {
+        trial::relieve(&mut draft, state, &present, max_groups);
+    } else if draft.groups.len() < max_groups {
         let rules = Rules { replication: state.replication, lanes: state.lanes };
         let planned = plan_shards(&nodes, &draft.groups, &rules, &limits).apply(&draft.groups);
         relieve(&mut draft, &planned, &up, &limits);
     }
+    if draft.splits.is_empty() && needs_two_groups(state, up.len()) {
+        halve_only_groups(&mut draft, state, &nodes);
+    }
     draft.splits
+}
+
+/// Whether each of `nodes` nodes should be the home of at least two groups. Homes do not lead under leader zones, and
+/// a group with fewer than three voters does not survive the loss of one.
+pub(crate) fn needs_two_groups(state: &v1::ManagerState, nodes: usize) -> bool {
+    spreads_leaders(state)
+        && nodes >= MIN_NODES_TO_SPREAD
+        && state.replication >= 3
+        && state.leader_zones.is_empty()
+}
+
+/// Halves each group that is the only one of its home, unless a move is due. A child would not inherit a pin.
+fn halve_only_groups(draft: &mut Draft<'_>, state: &v1::ManagerState, nodes: &[PlanNode]) {
+    let groups = draft.groups.clone();
+    let mut only = Vec::new();
+    for (at, group) in groups.iter().enumerate() {
+        let is_alone = groups.iter().filter(|other| other.home == group.home).count() == 1;
+        if is_alone && group.shards > 1 && !is_pinned(&state.groups[at]) {
+            only.push(at);
+        }
+    }
+    if only.is_empty() || !plan_steps(state, nodes, &groups, &Constraints::default()).is_empty() {
+        return;
+    }
+    for at in only {
+        let home = groups[at].home;
+        let rule =
+            format!("node {home} leads one group, so one other node would inherit all its work");
+        draft.halve(at, Measure::Load, rule);
+    }
 }
 
 fn shards(group: &PlanGroup) -> u64 {

@@ -22,7 +22,7 @@ use crate::policy::planner_adapter::{
 };
 use crate::policy::shares::Owners;
 use crate::policy::{growth, leader_zones, merging, space};
-use crate::stored::command::splits::counts_shards;
+use crate::stored::command::splits::{counts_shards, spreads_leaders};
 use crate::stored::state::{StateExt, id_of, is_up, members_on, order_members};
 
 /// Bounds the plans that follow a constrained one.
@@ -133,19 +133,45 @@ pub(crate) fn converge_within(
     if growth::is_enabled(state) && !is_coarse(state, now_ms, WeightSource::Applied) {
         state.growth.iter_mut().for_each(|growth| growth.counts_shards = true);
     }
+    // Some splits become due only once the moves have ended, and may call for further moves.
+    for _ in 0..MAX_PLANS {
+        split_and_move(state, seen, space, now_ms, work);
+        let splits_again = spreads_leaders(state)
+            && can_split(state, seen)
+            && !has_dead_member(state, now_ms)
+            && !growth::needed(state, WeightSource::Applied).is_empty();
+        if !splits_again {
+            break;
+        }
+    }
+}
+
+fn can_split(state: &v1::ManagerState, seen: &Observations) -> bool {
+    growth::is_enabled(state) && seen.split_blocker(state).is_none()
+}
+
+/// A split needs every voter of its group, so a member that could not be replaced prevents it.
+fn has_dead_member(state: &v1::ManagerState, now_ms: u64) -> bool {
+    let mut members = state.groups.iter().flat_map(|group| &group.members);
+    members.any(|member| state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms)))
+}
+
+/// Makes the repairs and drains, then the splits that are due, and then the rebalance.
+fn split_and_move(
+    state: &mut v1::ManagerState,
+    seen: &Observations,
+    space: &mut Constraints,
+    now_ms: u64,
+    work: &mut Work,
+) {
     // With zones, the plan that repairs or drains a group is not the last.
     let is_zoned = |nodes: Vec<PlanNode>| nodes.iter().any(|node| node.zone != nodes[0].zone);
     let takes_two =
         counts_shards(state) && is_zoned(nodes_of(state, now_ms, WeightSource::Applied));
-    let can_split = growth::is_enabled(state) && seen.split_blocker(state).is_none();
+    let can_split = can_split(state, seen);
     if takes_two || (can_split && !growth::needed(state, WeightSource::Applied).is_empty()) {
         apply_plan(state, seen, space, now_ms, Priority::Drain, work);
-        // A split needs every voter of its group, so a member that could not be replaced prevents it.
-        let is_gone = |member: &v1::MemberRoute| {
-            state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
-        };
-        let mut may_split =
-            can_split && !state.groups.iter().flat_map(|group| &group.members).any(is_gone);
+        let mut may_split = can_split && !has_dead_member(state, now_ms);
         while may_split {
             let (split, count) = growth::with_splits(state, WeightSource::Applied);
             space.sizes = split_sizes(state, &split, seen, &space.sizes);
@@ -197,7 +223,7 @@ pub(crate) fn node_sizes(
 ) -> Vec<v1::WhatIfNode> {
     let [old_leaders, new_leaders] = [before, after].map(|state| Owners::leaders(state, now_ms));
     let rate = |leaders: &Owners, node: NodeId| {
-        Some(leaders.amount(node.0, &seen.measured.as_ref()?.rates))
+        Some(leaders.amount(node.0, &seen.measured.as_ref()?.requests_per_second))
     };
     let bytes = |state: &v1::ManagerState, node: NodeId| {
         let is_hosted =

@@ -16,7 +16,7 @@
 //!
 //! `nodes` handles admission and operators' node changes, `moves` the states of a move, `groups` leaders' reports and
 //! leadership transfers, `splits` and `merges` the number of groups, `placement` their size and leader zones, and
-//! `balance` the shards' sizes and loads.
+//! `balance` the shards' sizes and loads. `spreading` says when an upgraded cluster adopts newer placement rules.
 
 pub(crate) mod balance;
 mod change;
@@ -27,6 +27,7 @@ pub mod nodes;
 pub(crate) mod placement;
 mod recovery;
 pub mod splits;
+pub(crate) mod spreading;
 
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;

@@ -27,7 +27,7 @@ use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::features::{
     ACCESS_CONTROL_VERSION, BALANCE_VERSION, COUNTING_VERSION, MERGE_VERSION, PLACEMENT_VERSION,
-    QUOTA_VERSION, RECOVERY_VERSION, SPLIT_VERSION, SURPLUS_VERSION,
+    QUOTA_VERSION, RECOVERY_VERSION, SPLIT_VERSION, SPREAD_VERSION, SURPLUS_VERSION,
 };
 use annulus_types::{Error, GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -36,7 +36,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use crate::stored::command::nodes::outdated;
-use crate::stored::command::{Outcome, Rejection, apply};
+use crate::stored::command::{Outcome, Rejection, apply, spreading};
 
 const STATE_VERSION: u8 = 2;
 /// The ids of a snapshot's only file and only row.
@@ -171,7 +171,10 @@ impl ManagerMachine {
         check_version(&command, at.version)?;
         let mut next = self.next.lock();
         let before = next.clone().or_else(|| self.state());
-        let (after, outcome) = apply(before.as_deref(), &command, at.group_time_ms)?;
+        let (mut after, outcome) = apply(before.as_deref(), &command, at.group_time_ms)?;
+        if let Some(before) = before.filter(|_| at.version >= SPREAD_VERSION) {
+            spreading::adopt_if_due(&before, &command, &mut after);
+        }
         *next = Some(Arc::new(after));
         Ok(outcome)
     }

@@ -14,7 +14,7 @@
 
 use annulus_proto::convert::{ConvertError, cluster_of};
 use annulus_proto::v1;
-use annulus_types::features::{BALANCE_VERSION, COUNTING_VERSION};
+use annulus_types::features::{BALANCE_VERSION, COUNTING_VERSION, SPREAD_VERSION};
 use annulus_types::limits::SHARDS;
 use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, NodeInfo, RoutingTable, ShardRoute, TableVersion,
@@ -234,6 +234,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         growth: plan.growth.then(|| v1::Growth {
             enabled: true,
             counts_shards: plan.machine_version >= COUNTING_VERSION.into(),
+            spreads_leaders: plan.machine_version >= SPREAD_VERSION.into(),
             balance: (plan.machine_version >= BALANCE_VERSION.into())
                 .then(|| v1::Balance { mode: v1::BalanceMode::Load.into(), ..Default::default() }),
             ..Default::default()

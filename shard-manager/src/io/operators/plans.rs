@@ -7,7 +7,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
 use annulus_runtime::blocking::in_place;
-use annulus_types::features::MERGE_VERSION;
+use annulus_types::features::{MERGE_VERSION, SPREAD_VERSION};
 use annulus_types::{Error, MayHaveApplied};
 
 use super::{check_plannable, growth_command};
@@ -18,7 +18,8 @@ use crate::policy::planner_adapter::{
 };
 use crate::policy::what_if::{Observations, converge, missing_headroom};
 use crate::policy::{balancing, growth, merging};
-use crate::stored::command::splits::counts_shards;
+use crate::stored::command::splits::{counts_shards, spreads_leaders};
+use crate::stored::command::spreading;
 use crate::stored::state::StateExt;
 
 struct Offer {
@@ -88,15 +89,19 @@ impl Manager {
             ));
         }
         let is_coarse = is_coarse(&state, now.group_ms, WeightSource::Wanted);
-        if is_coarse {
-            let offer = in_place(|| finer_balance(&state, version, now.group_ms, planned.plan));
-            planned.unmet.extend(offer);
+        let adopts_spread =
+            version >= SPREAD_VERSION && growth::is_enabled(&state) && !spreads_leaders(&state);
+        let mut offer = None;
+        if is_coarse || adopts_spread {
+            offer = in_place(|| finer_balance(&state, version, now.group_ms, planned.plan));
         }
+        let has_offer = offer.is_some();
+        planned.unmet.extend(offer);
         // The approval also tells the policy that the cluster no longer keeps its quotas.
         let is_manual = state.settings().rebalance_manual;
         let waits = is_manual || !counts_shards(&state);
         let has_merges = is_manual && in_place(|| merging::next(&state)).is_some();
-        let needs_approval = is_coarse || (splits > 0 && waits) || has_merges;
+        let needs_approval = is_coarse || ((splits > 0 || has_offer) && waits) || has_merges;
         Ok(Offer { planned, table_version: state.table_version, shard_stats, needs_approval })
     }
 
@@ -141,13 +146,17 @@ impl Manager {
     }
 }
 
-/// Offers the balance by shards to an upgraded cluster, unless it would change nothing. It is an unmet goal rather than
+/// Offers this release's balance to an upgraded cluster, unless it would change nothing. It is an unmet goal rather than
 /// steps, because `kvctl wait` of every release takes a plan with steps for an unbalanced cluster.
 fn finer_balance(state: &v1::ManagerState, version: u16, now_ms: u64, plan: u64) -> Option<String> {
+    let starts_merging = version >= MERGE_VERSION && !counts_shards(state);
     let mut state = state.clone();
     state.growth.as_mut()?.counts_shards = true;
+    if version >= SPREAD_VERSION {
+        spreading::adopt(&mut state);
+    }
     let work = converge(&mut state, &BTreeSet::new(), now_ms);
-    let merges = if version < MERGE_VERSION { 0 } else { merging::planned(&state).len() };
+    let merges = if starts_merging { merging::planned(&state).len() } else { 0 };
     let later = if merges > 0 { format!(", and later {merges} merges") } else { String::new() };
     // `kvctl` recognizes this line by the text before the colon.
     (work.splits + work.moves > 0 || merges > 0).then(|| {

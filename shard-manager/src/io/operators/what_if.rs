@@ -2,9 +2,11 @@
 
 use annulus_proto::v1;
 use annulus_types::Error;
+use annulus_types::features::SPREAD_VERSION;
 
 use crate::io::manager::Manager;
 use crate::policy::what_if::{Observations, predict};
+use crate::stored::command::spreading;
 
 impl Manager {
     /// Predicts the effect of a change to the nodes. See [`predict`].
@@ -13,6 +15,9 @@ impl Manager {
         let (observations, now_ms) = self.observations_for(term, &state)?;
         let mut state = v1::ManagerState::clone(&state);
         observations.measure(&mut state);
+        if request.add_nodes > 0 && self.group.machine_version() >= SPREAD_VERSION {
+            spreading::adopt(&mut state);
+        }
         let predicted =
             self.env.blocking.run(move || predict(&state, &observations, now_ms, &request));
         predicted.await.map_err(|error| Error::not_ready(error.to_string()))?

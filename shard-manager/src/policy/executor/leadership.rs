@@ -267,7 +267,7 @@ impl View<'_> {
     }
 
     /// The node that should lead, if it does not yet: the one that an operator pinned, or else the home unless it is
-    /// slow, or else a faster voter than the leader. Leader zones take the place of the home.
+    /// slow, or else a faster or less busy voter than the leader. Leader zones take the place of the home.
     fn wanted(&self, leader: &ReplicaObservation, record: &v1::GroupRecord) -> Option<u32> {
         if let Some(preferred) = self.preferred.get(&record.id) {
             return self.in_turn(leader, record, &self.zone_targets(leader, record, *preferred));
@@ -284,7 +284,7 @@ impl View<'_> {
         } else if is_slow(leader.node) {
             self.in_turn(leader, record, &self.faster_voters(leader, record))?
         } else {
-            return None;
+            self.in_turn(leader, record, &self.stand_ins(leader, record))?
         };
         (node != leader.node).then_some(node)
     }

@@ -18,7 +18,7 @@ const ASKS: &str = "asks not to lead because it is slow";
 const RECOVERED: &str = "accepts leadership again";
 
 impl View<'_> {
-    /// The voters that can take over from a slow leader, those that lead the fewest groups first.
+    /// The voters that can take over from a slow leader, those that would then be least busy first.
     pub(super) fn faster_voters(
         &self,
         leader: &ReplicaObservation,
@@ -35,8 +35,8 @@ impl View<'_> {
         if !syncs_slowly || nodes.iter().any(is_fast) {
             nodes.retain(is_fast);
         }
-        let led = |node: u32| self.leaders.values().filter(|other| other.node == node).count();
-        nodes.sort_by_cached_key(|node| (led(*node), *node));
+        let led = self.led(record.id);
+        nodes.sort_by_key(|node| (led.with_group(*node), *node));
         nodes
     }
 

@@ -8,6 +8,7 @@ mod notes;
 mod properties;
 mod replication;
 mod slow_nodes;
+mod stand_ins;
 mod timeouts;
 mod world;
 mod zones;

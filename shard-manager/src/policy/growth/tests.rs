@@ -1,6 +1,7 @@
 //! Tests of the split policy and the splitter, with the real planner and nodes that execute commands at once.
 
 mod balance;
+mod spread;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

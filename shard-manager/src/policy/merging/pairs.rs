@@ -77,6 +77,8 @@ struct Draft {
     /// The load that each node leads, and its limits.
     leads: BTreeMap<u32, (u64, Limit)>,
     max_bytes: u64,
+    /// The number of groups that each home could do without.
+    spare: BTreeMap<u32, usize>,
     /// The sorted shards of each group that was split for size or load. No merge restores such a group.
     split_groups: BTreeSet<Vec<u64>>,
 }
@@ -92,6 +94,12 @@ impl Draft {
         let views = groups_of(state, &BTreeSet::new());
         let limits = limits_for(state, &up, &views).leads;
         draft.leads = up.iter().zip(limits).map(|(node, limit)| (node.id.0, (0, limit))).collect();
+        for group in &state.groups {
+            *draft.spare.entry(group.home).or_default() += 1;
+        }
+        if growth::needs_two_groups(state, up.len()) {
+            draft.spare.values_mut().for_each(|groups| *groups = groups.saturating_sub(2));
+        }
         for shard in &state.shards {
             draft.shards.entry(shard.group).or_default().push(shard.id);
         }
@@ -143,6 +151,7 @@ impl Draft {
                     .contains(&sorted(&self.shards[&pair.first.id], &self.shards[&pair.second.id]))
         };
         pair.child().bytes <= self.max_bytes
+            && self.spare[&pair.second.home] > 0
             && (can_rehome || !pair.needs_rehome())
             && !undoes_split()
     }
@@ -169,6 +178,7 @@ impl Draft {
         let Pair { first, second, set } = pair;
         self.leads.entry(second.home).and_modify(|(led, _)| *led -= second.load);
         self.leads.entry(first.home).and_modify(|(led, _)| *led += second.load);
+        self.spare.entry(second.home).and_modify(|groups| *groups -= 1);
         let given = self.shards.remove(&second.id).unwrap_or_default();
         self.shards.entry(first.id).or_default().extend(given);
         let homes = &mut self.sources[set];

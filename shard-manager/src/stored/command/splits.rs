@@ -36,6 +36,12 @@ pub(crate) fn counts_shards(state: &v1::ManagerState) -> bool {
     state.growth.as_ref().is_some_and(|growth| growth.counts_shards)
 }
 
+/// Whether the placement lets every node lead its share, also after the loss of a node. An upgraded cluster adopts
+/// this later, so that the upgrade itself moves no data.
+pub(crate) fn spreads_leaders(state: &v1::ManagerState) -> bool {
+    state.growth.as_ref().is_some_and(|growth| growth.spreads_leaders)
+}
+
 pub(crate) fn max_group_bytes(state: &v1::ManagerState) -> u64 {
     let stored = state.growth.as_ref().map(|growth| growth.max_group_bytes);
     stored.filter(|bytes| *bytes > 0).unwrap_or(DEFAULT_MAX_GROUP_BYTES)

@@ -138,7 +138,11 @@ impl World {
         for (node, zone) in plan.nodes.iter_mut().zip(zones.chars()) {
             node.info.as_mut().unwrap().zone = zone.to_string().trim().to_owned();
         }
-        let state = from_plan(&plan).unwrap();
+        Self::of(&plan)
+    }
+
+    pub fn of(plan: &v1::Plan) -> Self {
+        let state = from_plan(plan).unwrap();
         let mut world = Self {
             observations: ObservedState::new(1_000),
             now: Now { mono_ms: 1_000, group_ms: 1_000 },
@@ -168,7 +172,7 @@ impl World {
             under_way: None,
             state,
         };
-        for id in 1..=nodes {
+        for id in 1..=plan.nodes.len() as u32 {
             world.nodes.insert(id, Node { is_up: true, incarnation: 7, ..Node::default() });
         }
         for (record, index) in world.state.all_groups().zip([0, 1].into_iter().cycle()) {
