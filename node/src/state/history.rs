@@ -53,6 +53,7 @@ pub(crate) fn counts(before: &v1::RequestTotals, now: &v1::RequestTotals) -> v1:
     v1::RequestCounts {
         requests: now.requests.saturating_sub(before.requests),
         faults: now.faults.saturating_sub(before.faults),
+        forwarded: now.forwarded.saturating_sub(before.forwarded),
         finished: now.finished.saturating_sub(before.finished),
         latency: buckets.map(|(now, before)| now.count.saturating_sub(before.count)).collect(),
     }

@@ -32,6 +32,7 @@ struct Series {
     durations: Histogram,
     errors: AtomicU64,
     faults: AtomicU64,
+    forwarded: AtomicU64,
     /// Cached because this error is most frequent when the node has the least time.
     overloaded: OnceLock<IntCounter>,
 }
@@ -131,6 +132,10 @@ impl RequestMetrics {
         }
     }
 
+    pub(super) fn forwarded(&self, timer: &Timer) {
+        self.series(timer).forwarded.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Counts `count` requests that were rejected at once as `Overloaded`.
     pub(super) fn shed(&self, timer: &Timer, count: u64) {
         let (series, [operation, mode]) = (self.series(timer), timer.labels());
@@ -158,6 +163,7 @@ impl RequestMetrics {
             totals.requests += series.requests.get();
             totals.errors += series.errors.load(Ordering::Relaxed);
             totals.faults += series.faults.load(Ordering::Relaxed);
+            totals.forwarded += series.forwarded.load(Ordering::Relaxed);
             totals.finished += histogram.get_sample_count();
             totals.latency_sum_us += (histogram.get_sample_sum() * 1e6) as u64;
             for (total, bucket) in totals.latency.iter_mut().zip(histogram.get_bucket()) {
@@ -173,6 +179,7 @@ impl RequestMetrics {
             durations: self.durations.with_label_values(&timer.labels()),
             errors: AtomicU64::new(0),
             faults: AtomicU64::new(0),
+            forwarded: AtomicU64::new(0),
             overloaded: OnceLock::new(),
         })
     }

@@ -85,8 +85,10 @@ impl KvService {
                 (Err(error), Some(serving)) if !rpc.has_routes && should_forward(&error) => {
                     let mut call = call.clone();
                     rpc.continue_trace(&mut call);
-                    let mut answer =
-                        forward(serving, &context, call, context.remaining(), &charge).await?;
+                    let result =
+                        forward(serving, &context, call, context.remaining(), &charge).await;
+                    self.observer.forwarded(&rpc.timer, result.as_ref().err());
+                    let mut answer = result?;
                     explain::forwarded(answer.receipt_mut(), &rpc.timer, serving.node);
                     Ok(answer)
                 }

@@ -138,6 +138,7 @@ mod tests {
             reads: Some(v1::RequestCounts {
                 requests: count,
                 faults: 0,
+                forwarded: 0,
                 finished: count,
                 latency: vec![count],
             }),

@@ -37,6 +37,20 @@ fn traffic_covers_only_the_interval_and_skips_restarted_nodes() {
 }
 
 #[test]
+fn forwarded_call_counts_once() {
+    let reading = |id, uptime_ms, requests, forwarded| v1::NodeDiagnostics {
+        info: Some(info(id)),
+        uptime_ms,
+        writes: Some(v1::RequestTotals { requests, forwarded, ..Default::default() }),
+        ..Default::default()
+    };
+    let before = [reading(1, 1_000, 10, 10), reading(2, 1_000, 10, 0)];
+    let now = [reading(1, 2_000, 110, 70), reading(2, 2_000, 70, 0)];
+    let Traffic { writes, .. } = Traffic::between(&before, &now).unwrap();
+    assert_eq!(writes, Rates { per_second: 100.0, ..Rates::default() });
+}
+
+#[test]
 fn load_is_in_units_unless_the_manager_counts_only_requests() {
     let load = |node: &v1::NodeBalance| {
         let described = snapshot::describe_balance(node);

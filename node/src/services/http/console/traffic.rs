@@ -81,7 +81,8 @@ pub(super) struct Sum {
 impl Sum {
     /// Adds `counts`, each multiplied by `weight`.
     pub(super) fn add(&mut self, counts: &v1::RequestCounts, bounds_us: &[u64], weight: f64) {
-        self.requests += counts.requests as f64 * weight;
+        // A forwarded call counts at the node that has answered it.
+        self.requests += counts.requests.saturating_sub(counts.forwarded) as f64 * weight;
         self.faults += counts.faults as f64 * weight;
         self.finished += counts.finished as f64 * weight;
         for (max_us, count) in bounds_us.iter().zip(&counts.latency) {
