@@ -86,6 +86,24 @@ impl ScaleSample {
     }
 }
 
+/// The reason why the calls themselves spoil a rate. A join may fail calls, because that is part of its result.
+fn call_objection(stage: Stage, report: &Report, join: Option<Duration>) -> Option<&'static str> {
+    let is_join = matches!(stage, Stage::Join | Stage::PacedJoin);
+    let failed = report.failed.values().sum::<u64>() + report.unanswered;
+    let is_many = |calls: u64| calls as f64 * 100.0 > report.throughput * report.seconds;
+    if report.violations > 0 {
+        Some("reads were wrong")
+    } else if is_join && join.is_none() {
+        Some("the join did not finish")
+    } else if is_many(report.unsent) {
+        Some("over 1 % of the calls were not sent")
+    } else if !is_join && is_many(failed) {
+        Some("over 1 % of the calls failed")
+    } else {
+        None
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub struct Results {
     host: Host,
@@ -117,7 +135,8 @@ impl Results {
         self.failures.push(failure);
     }
 
-    /// Records a measurement. A wrong read fails the run, and so does a failed call in a paced join.
+    /// Records a measurement. A wrong read fails the run, and so does a paced join that fails a call or does not
+    /// count.
     pub fn add(
         &mut self,
         stage: Stage,
@@ -130,7 +149,7 @@ impl Results {
         let is_paced = stage == Stage::PacedJoin;
         let baseline = self.baseline(stage, nodes, call);
         let baseline_counts = baseline.is_some_and(|baseline| baseline.objection.is_none());
-        let mut objection = cpu.objection(is_paced);
+        let mut objection = cpu.objection(is_paced).or(call_objection(stage, &report, join));
         if is_paced && !baseline_counts {
             objection = objection.or(Some("the capacity before it does not count"));
         }
@@ -154,6 +173,8 @@ impl Results {
             self.fail(format!(
                 "{name}: {failed} failed calls and {violations} wrong reads: {examples:?}"
             ));
+        } else if let Some(reason) = objection.filter(|_| is_paced) {
+            self.fail(format!("{name} proves nothing: {reason}"));
         }
         self.samples.push(sample);
     }
@@ -242,7 +263,7 @@ mod tests {
         };
         let report = Report { throughput, ..Report::new(&plan, &outcome) };
         let cpu = CpuUse { busiest_percent: 100.0, idle_percent };
-        results.add(stage, 3, Call::Put, Measured { report, cpu }, None);
+        results.add(stage, 3, Call::Put, Measured { report, cpu }, Some(second));
     }
 
     #[test]
@@ -261,5 +282,14 @@ mod tests {
             "the capacity does not count"
         );
         assert!(results.failures[0].contains("1 failed calls"), "{:?}", results.failures);
+        add(&mut results, Stage::PacedJoin, 70.0, 50.0, 0);
+        assert!(results.failures[1].contains("proves nothing"), "{:?}", results.failures);
+    }
+
+    #[test]
+    fn rate_with_many_failed_calls_does_not_count() {
+        let mut results = Results::new(&parse("").unwrap());
+        add(&mut results, Stage::Dead, 1_000.0, 50.0, 300);
+        assert_eq!(results.samples[0].objection, Some("over 1 % of the calls failed"));
     }
 }
