@@ -30,10 +30,10 @@ impl ShardLoads {
         let total: u64 = balance.shard_requests_per_second.iter().sum();
         let is_minority =
             all_requests_per_second.is_some_and(|all| all * MIN_LEADER_SHARE > total as f64);
-        if total < MIN_REQUESTS_PER_SECOND || is_minority {
+        let mut rates = load_units(balance).to_vec();
+        if rates.iter().sum::<u64>() < MIN_REQUESTS_PER_SECOND || is_minority {
             return None;
         }
-        let mut rates = load_units(balance).to_vec();
         rates.sort_unstable_by(|first, second| second.cmp(first));
         Some(Self { rates })
     }

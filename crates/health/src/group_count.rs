@@ -26,7 +26,7 @@ pub fn advise(
     plan: Option<&v1::RebalancePlan>,
 ) -> Option<Advice> {
     let has_headroom = plan?.missing_headroom.is_empty() && sample.shortages().is_empty();
-    if !growth.enabled || !has_headroom {
+    if !growth.enabled || growth.merge_after_ms == Some(0) || !has_headroom {
         return None;
     }
     let stores: Vec<u32> =
@@ -37,7 +37,9 @@ pub fn advise(
         |amount: u64| (amount * sample.replication() as u64).checked_div(stores.len() as u64);
     let node_bytes = per_node(total_bytes)?;
     let exact_limit = node_bytes / GROUPS_PER_NODE;
-    if exact_limit / 2 < growth.max_group_bytes {
+    // A large tag adds data, but no groups.
+    let replicas = per_node(sample.groups().count() as u64)?;
+    if exact_limit / 2 < growth.max_group_bytes || replicas < 2 * GROUPS_PER_NODE {
         return None;
     }
     let limit = exact_limit.next_multiple_of(if exact_limit < 8 * GIB { MIB } else { GIB });
@@ -46,7 +48,8 @@ pub fn advise(
     if 2 * shard_bytes > limit / 2 {
         return None;
     }
-    let copy_bytes = 2 * limit + COPY_MARGIN_BYTES;
+    let largest_shard = shards.iter().map(|shard| shard.bytes).max()?;
+    let copy_bytes = 2 * limit.max(largest_shard) + COPY_MARGIN_BYTES;
     let has_room = |id: &u32| sample.space(*id).is_some_and(|space| space.free >= copy_bytes);
     if !stores.iter().all(has_room) {
         return None;
@@ -56,7 +59,7 @@ pub fn advise(
         "The mean node holds {} in {} replicas, because max_group_bytes is {}. With fewer groups, writes need less \
             CPU time.",
         human_bytes(node_bytes),
-        per_node(sample.groups().count() as u64)?,
+        replicas,
         human_bytes(growth.max_group_bytes)
     );
     let action = format!(
@@ -124,6 +127,9 @@ mod tests {
         let mut without_growth = cluster_of(64, 1, 500);
         without_growth.growth.as_mut().unwrap().enabled = false;
         assert!(!is_advised(&without_growth), "the limit has no effect");
+        let mut without_merges = cluster_of(64, 1, 500);
+        without_merges.growth.as_mut().unwrap().merge_after_ms = Some(0);
+        assert!(!is_advised(&without_merges), "no groups would merge");
     }
 
     #[test]

@@ -225,6 +225,9 @@ pub(crate) fn node_sizes(
     let rate = |leaders: &Owners, node: NodeId| {
         Some(leaders.amount(node.0, &seen.measured.as_ref()?.requests_per_second))
     };
+    let load = |leaders: &Owners, node: NodeId| {
+        Some(leaders.amount(node.0, &seen.measured.as_ref()?.rates))
+    };
     let bytes = |state: &v1::ManagerState, node: NodeId| {
         let is_hosted =
             |group: &&v1::GroupRecord| members_on(group, node.0).any(|member| !member.learner);
@@ -252,6 +255,8 @@ pub(crate) fn node_sizes(
         available_bytes: seen.space.disks.get(&node.id).map(Disk::available_bytes),
         requests_per_second_before: rate(&old_leaders, node.id),
         requests_per_second_after: rate(&new_leaders, node.id),
+        load_per_second_before: load(&old_leaders, node.id),
+        load_per_second_after: load(&new_leaders, node.id),
     };
     let nodes = nodes_of(after, now_ms, WeightSource::Applied).into_iter();
     nodes.filter(|node| node.state != NodeState::Dead).map(size).collect()
@@ -363,7 +368,7 @@ pub(crate) fn measured_balance(
         leaders: ratio(&nodes, &leaders),
         bytes,
         load: measured.map(|measured| {
-            measured_ratio(&nodes, Owners::leaders(state, now_ms), &measured.rates)
+            measured_ratio(&nodes, Owners::leaders(state, now_ms), &measured.requests_per_second)
         }),
     }
 }

@@ -211,7 +211,7 @@ pub(super) fn of_loads(
         return Verdict::Futile;
     }
     command.why = format!(
-        "node {} would otherwise serve {} requests/s, which is {} % of its share; with these loads, the most is {} %",
+        "node {} would otherwise serve {} load units/s, which is {} % of its share; with these loads, the most is {} %",
         busiest.node,
         busiest.amount,
         busiest.percent(),

@@ -17,6 +17,7 @@ use crate::policy::schedule::is_manual;
 use crate::policy::shares::{Owners, Portion};
 use crate::stored::command::balance::{after_ms, loads, mode, name_of, sizes};
 use crate::stored::command::merges::is_pinned;
+use crate::stored::command::splits::spreads_leaders;
 use crate::stored::state::StateExt;
 
 /// Builds the balance for a reply whose other fields are set. `futile` is the balancer's last result.
@@ -172,7 +173,10 @@ impl Case<'_> {
             "The placement is the main cause, not the keys: node {node} {verb} {count} of the {shards} shards, and \
                 the manager finds no clearly better choice."
         );
-        let remedy = if self.is_load() && sizes(self.state).is_some() {
+        let remedy = if self.is_load()
+            && sizes(self.state).is_some()
+            && !spreads_leaders(self.state)
+        {
             "Balancing by size can leave other nodes too few replicas to lead. Run `kvctl rebalance plan`, and apply \
                 the plan. If that does not help, `kvctl settings set balance shards` spreads the shards evenly, \
                 whatever their sizes."

@@ -88,7 +88,7 @@ fn three_hot_shards_of_one_group_get_three_leaders() {
     assert_eq!((changes.figures, changes.splits, changes.copies), (1, 2, 0));
     assert!(world.led_by(1).len() >= 10, "idle shards stay spread: {:?}", world.led_by(1));
     assert_eq!(world.busiest(), 100);
-    assert!(world.state.moves[0].rule.contains("requests/s"), "{:?}", world.state.moves);
+    assert!(world.state.moves[0].rule.contains("units/s"), "{:?}", world.state.moves);
 }
 
 #[test]

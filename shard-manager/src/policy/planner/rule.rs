@@ -83,7 +83,7 @@ impl fmt::Display for Rule {
             Self::Load { node, rate, percent } => {
                 write!(
                     f,
-                    "node {node} has a stored load of {rate} requests/s, about {percent} % of its share"
+                    "node {node} has a stored load of {rate} units/s, about {percent} % of its share"
                 )
             }
             Self::Leadable { node } => {

@@ -435,7 +435,7 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
         ),
         _ if count > 0 => format!("plan {id}, {count} steps\n"),
         _ if plan.unmet.iter().any(|goal| goal.starts_with(FINER_FIRST)) => {
-            format!("plan {id}, which balances shards instead of groups\n")
+            format!("plan {id}, which adopts this release's finer balance\n")
         }
         0 if !plan.merges.is_empty() => {
             format!(

@@ -113,8 +113,11 @@ fn relief_share(prediction: &v1::WhatIfReply, needed: u32, is_pending: bool) -> 
     let mut before = Vec::new();
     let mut after = Vec::new();
     for node in &prediction.nodes {
-        before.push(node.requests_per_second_before.unwrap_or(0) as f64);
-        after.push(node.requests_per_second_after? as f64);
+        // An older manager counts only requests.
+        before.push(
+            node.load_per_second_before.or(node.requests_per_second_before).unwrap_or(0) as f64
+        );
+        after.push(node.load_per_second_after.or(node.requests_per_second_after)? as f64);
     }
     let capacity = before.iter().sum::<f64>() / f64::from(needed);
     if capacity <= 0.0 {

@@ -115,3 +115,18 @@ async fn older_releases_scale_by_the_averages() {
         assert!(scales_out(&view, &[4_000, 0, 0], &[]).await);
     }
 }
+
+#[test]
+fn relief_is_judged_in_load_units() {
+    // The added node takes over half of the requests, but none of the large reads.
+    let node = |requests: [u64; 2], units: [u64; 2]| v1::WhatIfNode {
+        requests_per_second_before: Some(requests[0]),
+        requests_per_second_after: Some(requests[1]),
+        load_per_second_before: Some(units[0]),
+        load_per_second_after: Some(units[1]),
+        ..Default::default()
+    };
+    let nodes = vec![node([1_000, 500], [10_000, 9_500]), node([0, 500], [0, 500])];
+    let prediction = v1::WhatIfReply { nodes, ..Default::default() };
+    assert_eq!(relief_share(&prediction, 2, false), Some(0.1));
+}
