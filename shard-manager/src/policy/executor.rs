@@ -102,9 +102,12 @@ use self::round::Round;
 pub use self::view::{MOVE_TIMEOUT_MS, Now, STALL_TIMEOUT_MS};
 use self::view::{TargetNode, View};
 use crate::policy::observed::ObservedState;
+use crate::policy::planner_adapter::REBALANCE;
 use crate::policy::space;
 use crate::stored::command::merges::running_on;
-use crate::stored::state::{StateExt, is_settled, is_up, order_members, reported_members};
+use crate::stored::state::{
+    StateExt, is_settled, is_up, main_node, members_on, order_members, reported_members,
+};
 
 /// Maximum number of concurrent replica replacements per node, incoming and outgoing.
 pub const MAX_REPLACEMENTS_PER_NODE: usize = 2;
@@ -192,8 +195,14 @@ impl<'a> Round<'a> {
         for step in self.view.state.running() {
             space::claim(&mut space_left, step);
         }
+        let mut is_moving = !busy_groups.is_empty();
+        let mut early_homes = Vec::new();
         for step in planned {
             if !busy_groups.insert(step.group) || observed.contains(&step.group) {
+                continue;
+            }
+            if is_early_home(self.view.state, step) {
+                early_homes.push(step);
                 continue;
             }
             if !self.is_ready(step) {
@@ -216,6 +225,15 @@ impl<'a> Round<'a> {
             let adds = step.kind() == MoveKind::Reseat && step.to.is_some();
             let first = if adds { MoveState::Create } else { MoveState::Lead };
             self.advance(step, first, "the move is ready to start");
+            is_moving = true;
+        }
+        // Only moves that make progress are worth waiting for.
+        for step in early_homes {
+            if is_moving {
+                self.wait(step, "the target node to give its other groups away");
+            } else if self.is_ready(step) {
+                self.advance(step, MoveState::Lead, "the move is ready to start");
+            }
         }
     }
 
@@ -254,6 +272,22 @@ impl<'a> Round<'a> {
     fn loaded_nodes(&self, step: &v1::Move) -> Vec<u32> {
         involved_nodes(step).filter(|node| self.view.state.node(*node).is_some_and(is_up)).collect()
     }
+}
+
+/// Whether a rebalance would make a node the home of a further group, although one of its own must first be copied to
+/// leave it. The node would lead both for as long as that copy takes, which is longest when the nodes are busy.
+fn is_early_home(state: &v1::ManagerState, step: &v1::Move) -> bool {
+    if step.kind() != MoveKind::Rehome || step.priority != REBALANCE {
+        return false;
+    }
+    let leaves_after_copy = |other: &v1::Move| {
+        other.kind() == MoveKind::Rehome
+            && state.group(other.group).is_some_and(|group| {
+                group.home == main_node(step)
+                    && members_on(group, main_node(other)).all(|member| member.learner)
+            })
+    };
+    state.unfinished().any(leaves_after_copy)
 }
 
 /// The nodes involved in a replica replacement.

@@ -37,7 +37,7 @@ use crate::policy::planner::Constraints;
 use crate::policy::planner_adapter::{REBALANCE, WeightSource, is_dead, plan_where};
 use crate::policy::voters;
 use crate::stored::command::balance::{self, loads};
-use crate::stored::command::splits::{is_approved, is_enabled};
+use crate::stored::command::splits::{is_approved, is_enabled, spreads_leaders};
 use crate::stored::state::{StateExt, is_up};
 
 const SPACE_RETRY_MS: u64 = 5_000;
@@ -66,6 +66,7 @@ struct PlanInputs {
     /// Each group's pinned leader, if loads are stored.
     pins: Option<Vec<u32>>,
     has_growth: bool,
+    spreads_leaders: bool,
 }
 
 impl PlanInputs {
@@ -113,6 +114,7 @@ impl PlanInputs {
             balance: balance::stored(state).cloned(),
             pins: loads(state).map(|_| state.groups.iter().map(|group| group.pinned).collect()),
             has_growth: is_enabled(state),
+            spreads_leaders: spreads_leaders(state),
         }
     }
 

@@ -3,12 +3,11 @@
 //! Only a rebalance can wait. It keeps its full pace while any replica needs a repair or a drain, because those may be
 //! waiting for its group or for its nodes.
 
-use std::collections::BTreeSet;
-
 use annulus_proto::v1;
 
 use crate::policy::observed::ObservedState;
 use crate::policy::planner_adapter::{REBALANCE, is_dead};
+use crate::policy::voters::wanted_in_data_groups;
 use crate::stored::state::StateExt;
 
 /// The data groups whose copies may yield. `now_ms` is on the replicated clock.
@@ -24,11 +23,16 @@ pub(crate) fn groups(state: &v1::ManagerState, observed: &ObservedState, now_ms:
             || state.is_lost(member.replica)
             || state.node(member.node).is_none_or(|it| it.draining || is_dead(state, it, now_ms))
     };
-    if state.groups.iter().flat_map(|group| &group.members).any(must_go) {
+    let wanted = wanted_in_data_groups(state) as usize;
+    let is_short = |group: &v1::GroupRecord| {
+        group.members.iter().filter(|member| !member.learner).count() < wanted
+    };
+    let mut members = state.all_groups().flat_map(|group| &group.members);
+    if members.any(must_go) || state.groups.iter().any(is_short) {
         return Vec::new();
     }
-    let groups: BTreeSet<u64> = copies.iter().map(|step| step.group).collect();
-    groups.into_iter().collect()
+    // The other groups copy only to let a lagging voter catch up, which must not wait.
+    state.running().filter(is_copy).map(|step| step.group).collect()
 }
 
 #[cfg(test)]
@@ -42,8 +46,9 @@ mod tests {
     fn rebalance_yields_unless_a_repair_or_a_drain_is_waiting() {
         let mut rebalancing = from_plan(&plan_of(5)).unwrap();
         let group = rebalancing.groups[0].id;
-        let step = v1::Move { group, priority: REBALANCE, ..Default::default() };
-        rebalancing.moves = vec![step.clone(), step];
+        let planned = v1::Move { group: group + 1, priority: REBALANCE, ..Default::default() };
+        let running = v1::Move { group, state: v1::MoveState::Seed.into(), ..planned.clone() };
+        rebalancing.moves = vec![running, planned];
         let yielding = |change: &dyn Fn(&mut v1::ManagerState), now_ms| {
             let mut state = rebalancing.clone();
             change(&mut state);
@@ -56,7 +61,8 @@ mod tests {
         assert_eq!(yielding(&goes_down, rebalancing.settings().down_after_ms), [0; 0]);
 
         let member = rebalancing.groups[1].members[0];
-        let reasons: [&dyn Fn(&mut v1::ManagerState); 5] = [
+        let reasons: [&dyn Fn(&mut v1::ManagerState); 6] = [
+            &|state| state.replication = 5,
             &|state| state.moves.clear(),
             &|state| state.moves[1].priority = 0,
             &|state| state.moves[1].priority = DRAIN,

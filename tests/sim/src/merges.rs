@@ -14,6 +14,8 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_raft::MemberView;
 use annulus_runtime::Random;
+use annulus_shard_manager::policy::growth;
+use annulus_shard_manager::policy::planner_adapter::WeightSource;
 use annulus_shard_manager::state::StateExt as _;
 use annulus_types::ids::allocated_id;
 use annulus_types::{GroupId, NodeId};
@@ -57,6 +59,10 @@ pub(crate) fn add_to(plan: &mut Plan, active: Duration) {
         plan.steps.iter_mut().for_each(|(at_ms, _)| *at_ms += lead_ms);
         plan.steps.insert(0, (START_MS, Step::EnableGrowth));
         plan.spare_groups = 2;
+        // From five nodes on, the manager halves every group first, which would leave no shard to spare.
+        if plan.size.initial_nodes >= 5 {
+            plan.shards = plan.shards.max(16);
+        }
     }
 }
 
@@ -83,6 +89,9 @@ async fn split_largest(world: &World, number: u32) -> anyhow::Result<()> {
         anyhow::bail!(detail);
     }
     let state = idle::manager(world).context("the manager has no leader")?.1.state()?;
+    let is_halving = world.plan.size.initial_nodes >= 5
+        && !growth::needed(&state, WeightSource::Applied).is_empty();
+    anyhow::ensure!(!is_halving, "the manager has splits of its own");
     let id = |offset: u32| allocated_id(state.incarnation, FIRST_SPARE_ID + 10 * number + offset);
     let child = id(0);
     let shards_of = |group| -> Vec<u64> {

@@ -150,12 +150,17 @@ impl Manager {
 /// steps, because `kvctl wait` of every release takes a plan with steps for an unbalanced cluster.
 fn finer_balance(state: &v1::ManagerState, version: u16, now_ms: u64, plan: u64) -> Option<String> {
     let starts_merging = version >= MERGE_VERSION && !counts_shards(state);
+    let without =
+        counts_shards(state).then(|| converge(&mut state.clone(), &BTreeSet::new(), now_ms));
     let mut state = state.clone();
     state.growth.as_mut()?.counts_shards = true;
     if version >= SPREAD_VERSION {
         spreading::adopt(&mut state);
     }
     let work = converge(&mut state, &BTreeSet::new(), now_ms);
+    if without.as_ref() == Some(&work) {
+        return None;
+    }
     let merges = if starts_merging { merging::planned(&state).len() } else { 0 };
     let later = if merges > 0 { format!(", and later {merges} merges") } else { String::new() };
     // `kvctl` recognizes this line by the text before the colon.

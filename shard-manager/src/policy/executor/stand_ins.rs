@@ -12,6 +12,9 @@ use crate::policy::observed::ReplicaObservation;
 use crate::stored::command::balance::{loads, weight};
 use crate::stored::state::{StateExt, is_up};
 
+/// A transfer pauses its group, so it must gain more than this fraction of the group's amount.
+const MARGIN_DIVISOR: u64 = 4;
+
 /// The shards that each node leads now, in the units of the stored loads if there are any.
 pub(super) struct Led<'a> {
     state: &'a v1::ManagerState,
@@ -62,7 +65,8 @@ impl View<'_> {
         }
         let led = self.led(record.id);
         let mut voters = self.faster_voters(leader, record);
-        voters.retain(|node| led.with_group(*node) < led.usage(leader.node, 0));
+        let with_margin = led.passed + led.passed / MARGIN_DIVISOR;
+        voters.retain(|node| led.usage(*node, with_margin) < led.usage(leader.node, 0));
         voters
     }
 }

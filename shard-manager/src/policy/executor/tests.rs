@@ -15,7 +15,6 @@ mod zones;
 
 use super::*;
 use crate::policy::node_command::{CommandKind, NodeCommand};
-use crate::stored::state::members_on;
 use crate::testing::put;
 use world::World;
 

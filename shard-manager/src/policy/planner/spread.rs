@@ -297,15 +297,34 @@ impl<'a> Spread<'a> {
             (!is_wasteful).then_some(((copies, for_leaders, drift, ring), exchange))
         };
         let rated = exchanges.filter_map(rate);
-        if self.cluster.limits.is_none_or(|limits| limits.leadable_shards.is_none()) {
+        let Some(shares) = self.cluster.limits.and_then(|it| it.leadable_shards.as_ref()) else {
             return rated.min().map(|(_, exchange)| exchange);
-        }
+        };
         // The shortfall is costly to compute, so the exchanges are checked in order until one passes.
         let mut rated: Vec<_> = rated.collect();
+        if rated.is_empty() {
+            return None;
+        }
         rated.sort_unstable();
         let before = shortfall(self.cluster, &self.members).shards;
+        let mut held = vec![0; self.limits.len()];
+        for (view, members) in self.cluster.groups.iter().zip(&self.members) {
+            let mut nodes = members.clone();
+            if nodes.is_empty() {
+                nodes.extend(view.replicas.keys().filter_map(|node| self.cluster.position(*node)));
+            }
+            for node in nodes {
+                held[node] += u64::from(view.group.shards);
+            }
+        }
+        // A node cannot lead more shards than it holds, which rules out most exchanges without a matching.
+        let keeps_enough = |(out, back): Exchange| {
+            let shards = |step: Move| u64::from(self.cluster.groups[step.group].group.shards);
+            let kept = held[out.from] + back.map_or(0, shards) - shards(out);
+            kept + before >= shares[out.from]
+        };
         let mut best_first = rated.into_iter().map(|(_, exchange)| exchange);
-        best_first.find(|exchange| self.shortfall_after(*exchange) <= before)
+        best_first.find(|it| keeps_enough(*it) && self.shortfall_after(*it) <= before)
     }
 
     /// With stored figures, how many replicas of the group the plan moves already. If whole groups moved, the old and

@@ -44,6 +44,9 @@ pub(super) async fn at_rest(
                 last_busy = Instant::now();
                 bail!("a move does not finish: {step:?}");
             }
+            if status.splits.iter().any(|split| split.state() == v1::SplitState::Running) {
+                last_busy = Instant::now();
+            }
             check(&state, &status)?;
             if has_vote_to_spread(&state) {
                 last_busy = Instant::now();
