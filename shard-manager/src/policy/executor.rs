@@ -53,7 +53,8 @@
 //! No move blocks another group. A move whose group has no leader does not count against node limits, plans skip its
 //! group ([`schedule`](crate::policy::schedule)), and other groups still return leadership to their homes. A planned
 //! move waits indefinitely for its turn and for a leader whose membership is settled and stored. It does not count
-//! against node limits either.
+//! against node limits either. The one exception is a rebalance's change of home, which waits for the target node's
+//! present groups to leave for as long as other moves run.
 //!
 //! # Invariants
 //!
@@ -227,7 +228,7 @@ impl<'a> Round<'a> {
             self.advance(step, first, "the move is ready to start");
             is_moving = true;
         }
-        // Only moves that make progress are worth waiting for.
+        // An early home waits only while some move runs, so it cannot wait for ever.
         for step in early_homes {
             if is_moving {
                 self.wait(step, "the target node to give its other groups away");
@@ -274,20 +275,21 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Whether a rebalance would make a node the home of a further group, although one of its own must first be copied to
-/// leave it. The node would lead both for as long as that copy takes, which is longest when the nodes are busy.
+/// Whether a rebalance would make a node the home of a further group while one of its present groups still waits for a
+/// copy before it can move to another home. The node would lead both for as long as that copy takes.
 fn is_early_home(state: &v1::ManagerState, step: &v1::Move) -> bool {
     if step.kind() != MoveKind::Rehome || step.priority != REBALANCE {
         return false;
     }
-    let leaves_after_copy = |other: &v1::Move| {
-        other.kind() == MoveKind::Rehome
-            && state.group(other.group).is_some_and(|group| {
-                group.home == main_node(step)
-                    && members_on(group, main_node(other)).all(|member| member.learner)
-            })
+    let leaves_later = |other: &v1::Move| {
+        let Some(group) = state.group(other.group) else { return false };
+        if other.kind() != MoveKind::Rehome || group.home != main_node(step) {
+            return false;
+        }
+        let needs_copy = members_on(group, main_node(other)).all(|member| member.learner);
+        needs_copy || state.running().any(|running| running.group == other.group)
     };
-    state.unfinished().any(leaves_after_copy)
+    state.unfinished().any(leaves_later)
 }
 
 /// The nodes involved in a replica replacement.

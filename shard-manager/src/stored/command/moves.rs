@@ -21,7 +21,7 @@
 //! Cancelling a move that adds a member also cancels the later, unstarted moves of the same plan and group, because
 //! they may remove a member in exchange.
 //!
-//! Every non-final state has an exit, and no move blocks the moves or plans of other groups.
+//! Every non-final state has an exit, and no move blocks the moves or plans of other groups for good.
 //!
 //! A move increments its group's generation when it starts, when it enters UNDO, and when it is cancelled in SWAP. This
 //! fences off commands that are still in flight (H6).
