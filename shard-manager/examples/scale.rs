@@ -1,4 +1,4 @@
-//! Prints the table of balance and data movement in `docs/reference/scaling.md`, and the planning times.
+//! Prints the groups, the balance, the data movement and the planning times of clusters that grow and shrink.
 //!
 //! Run it with `cargo run --release -p annulus-shard-manager --example scale`. It resizes clusters in memory with the
 //! manager's split policy and planner. No server runs.
@@ -76,7 +76,7 @@ fn print_rows(run: &Run) -> Result<(), PlanError> {
         replication: REPLICATION,
         nodes: (1..=FOUNDERS).map(founder).collect(),
         growth: true,
-        machine_version: 5,
+        machine_version: 7,
         ..Default::default()
     })?;
     // Every shard holds one byte.
