@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from annulus._router import Router
@@ -83,7 +84,7 @@ def test_a_slow_writer_leaves_the_write_its_full_direct_attempt(
     limits: dict[str, float] = {}
     attempt = Router.attempt
 
-    def record_limit(router: Router, node: int, method: str, *arguments):
+    def record_limit(router: Router, node: int, method: str, *arguments: Any) -> Any:
         limits[method] = arguments[2]
         return attempt(router, node, method, *arguments)
 
