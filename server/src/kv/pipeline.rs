@@ -59,8 +59,13 @@ use crate::serving::Serving;
 
 /// The stream takes no new requests while its unsent replies exceed this size.
 const MAX_UNSENT_BYTES: usize = 4 * 1024 * 1024;
-/// The stream yields after this many messages, so that a flooding client cannot delay the node's heartbeats.
-const MAX_MESSAGES_PER_POLL: usize = 4;
+/// The stream yields once it has taken both this many messages and this many bytes, so that a flooding client cannot
+/// delay the node's heartbeats. Independent callers send one call per message, and a busy node polls the stream too
+/// rarely to keep up with them a few messages at a time.
+const MESSAGES_PER_POLL: usize = 4;
+const BYTES_PER_POLL: usize = 128 * 1024;
+/// Even an empty message counts for this much.
+const MIN_MESSAGE_BYTES: usize = 256;
 /// The approximate size of a call's reply without its values.
 const ANSWER_OVERHEAD_BYTES: usize = 64;
 /// The approximate memory of an open call or an unsent answer, without keys and values.
@@ -465,7 +470,8 @@ impl Pipeline {
     }
 
     fn poll_requests(&mut self, cx: &mut task::Context<'_>) {
-        for _ in 0..MAX_MESSAGES_PER_POLL {
+        let (mut messages, mut bytes) = (0, 0);
+        while messages < MESSAGES_PER_POLL || bytes < BYTES_PER_POLL {
             if self.has_ended
                 || self.answers_bytes >= MAX_UNSENT_BYTES
                 || self.shed.len() >= PIPELINE_CALLS
@@ -478,6 +484,10 @@ impl Pipeline {
                 self.shed.add(&RequestMemory::exhausted(), refused);
             }
             let Poll::Ready(next) = next else { return };
+            messages += 1;
+            if let Some(Ok(message)) = &next {
+                bytes += message.len().max(MIN_MESSAGE_BYTES);
+            }
             match next.map(|message| self.start_message(&message?)) {
                 Some(Ok(())) => self.charge(),
                 Some(Err(status)) => {
@@ -579,3 +589,6 @@ fn approximate_size(answer: &Answer) -> usize {
     };
     ANSWER_OVERHEAD_BYTES + variable
 }
+
+#[cfg(test)]
+mod tests;
