@@ -92,8 +92,8 @@ use crate::common::{
 use crate::lookup_meter::{LookupMeter, LookupTimes};
 use crate::row_cache::RowCache;
 use crate::{
-    Batch, DEFAULT_MEMORY_BYTES, Damage, Engine, EngineError, EngineStats, OnFailure, Reader, Row,
-    View, key,
+    Batch, CpuBudget, DEFAULT_MEMORY_BYTES, Damage, Engine, EngineError, EngineStats, OnFailure,
+    Reader, Row, View, key,
 };
 
 /// The name of the fjall keyspace. It is stored on disk and must never change.
@@ -437,6 +437,10 @@ impl Engine for FjallEngine {
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
         self.delete_range_paced(range, &mut || {})
+    }
+
+    fn share_budget(&self, budget: Arc<dyn CpuBudget>) {
+        self.shared.throttle.share_budget(budget);
     }
 
     fn delete_range_paced(

@@ -129,6 +129,15 @@ impl Damage {
 
 pub type OnFailure = Box<dyn FnOnce(&str) + Send>;
 
+/// Limits the CPU time of background work, at times when requests need it.
+pub trait CpuBudget: Send + Sync {
+    /// Whether work that can wait should not start.
+    fn is_tight(&self) -> bool;
+
+    /// Starts to meter this thread. Call the result on it after each chunk of work. It may block for a few seconds.
+    fn start_meter(self: Arc<Self>) -> Box<dyn FnMut() + Send>;
+}
+
 /// An ordered map with atomic batches. All methods except [`Engine::get_cached`], [`Engine::peek`] and
 /// [`Engine::backlog`] may block on disk I/O. The engine serialises writers. It may overlap the disk reads of one
 /// call, so pass all keys together.
@@ -215,6 +224,9 @@ pub trait Engine: Send + Sync + Debug {
     ) -> Result<(), EngineError> {
         self.delete_range(range).inspect(|()| pause())
     }
+
+    /// Makes compactions share `budget`, if the engine can slow them down. Only the first call has an effect.
+    fn share_budget(&self, _budget: Arc<dyn CpuBudget>) {}
 
     /// Returns once all earlier batches would survive a power loss, as far as the engine can guarantee. See
     /// [`Engine::is_crash_safe`] for whether to rely on that (E1).

@@ -6,6 +6,7 @@
 //!   are spread thinly over live tables, where they slow down scans.
 //!
 //! None starts unless its output fits on the disk, and each is abandoned if the space runs out after all (`cancel`).
+//! A rewrite also gives way while the node's CPU budget is tight.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -332,6 +333,7 @@ impl Compactor {
             now_us + (MIN_QUIET_US + all.bytes / REWRITTEN_BYTES_PER_US) * self.backoff;
         let written_bytes = shared.status.written_bytes.swap(0, Ordering::Relaxed);
         if written_bytes > shared.options.memtable_bytes * self.backoff
+            || shared.throttle.is_cpu_tight()
             || shared.findings.has_bad_table()
         {
             return Ok(false);
@@ -354,6 +356,7 @@ impl Compactor {
         let should_cancel = move || {
             watched.control.is_stopped()
                 || watched.throttle.is_behind()
+                || watched.throttle.is_cpu_tight()
                 || watched.room().free < room.reserve
         };
         let table_bytes = levels::table_bytes(all.live(), shared.options.table_bytes(), room);

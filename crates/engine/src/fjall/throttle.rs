@@ -4,6 +4,9 @@
 //! fast disk. fjall has no rate limit, but it calls a filter for each row that a compaction keeps. Our filter changes
 //! no rows: after each megabyte it syncs the tables that have grown and sleeps briefly. Sweeps keep the same pace.
 //!
+//! A merge also pays for its CPU time from the node's [`CpuBudget`]. The kernel shares a CPU quota among threads, so a
+//! merge would otherwise take over half of a small one.
+//!
 //! Invariants:
 //! - Durability does not depend on the throttle. fjall syncs each table through its own descriptor, which reports every
 //!   failure.
@@ -11,6 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,8 +28,11 @@ use annulus_runtime::{Disk as _, Open, RealDisk};
 use annulus_types::limits::VALUE_BYTES;
 
 use super::interrupt;
+use crate::CpuBudget;
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
+/// A merge pays for its CPU time after this many rows.
+const METERED_ROWS: usize = 1_024;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
 /// The pause until level 0 grows. With few writes there is no hurry, and replicas often compact at the same moment.
 const QUIET_CHUNK_PAUSE: Duration = Duration::from_millis(12);
@@ -47,6 +54,7 @@ pub(super) struct Throttle(Arc<ThrottleState>);
 #[derive(Default)]
 struct ThrottleState {
     tables: OnceLock<PathBuf>,
+    budget: AssertUnwindSafe<OnceLock<Arc<dyn CpuBudget>>>,
     runs: AtomicUsize,
     /// Counts the rows that compactions have passed, and their checks for disk space.
     rows: AtomicUsize,
@@ -63,6 +71,15 @@ impl Throttle {
             bytes: 0,
             synced: BTreeMap::new(),
         }
+    }
+
+    pub(super) fn share_budget(&self, budget: Arc<dyn CpuBudget>) {
+        self.0.budget.get_or_init(|| budget);
+    }
+
+    /// Whether a rewrite should wait, because requests need the CPU.
+    pub(super) fn is_cpu_tight(&self) -> bool {
+        self.may_yield_cpu() && self.0.budget.get().is_some_and(|budget| budget.is_tight())
     }
 
     /// Sets whether level 0 must stay small, because the disk is short of space.
@@ -147,6 +164,13 @@ impl Throttle {
         Ok(grown)
     }
 
+    /// The budget can slow a merge far more than the pauses do, so it ends sooner.
+    fn may_yield_cpu(&self) -> bool {
+        self.should_throttle()
+            && self.runs() < RUNS_STALLED / 2
+            && !self.0.is_urgent.load(Ordering::Relaxed)
+    }
+
     fn should_throttle(&self) -> bool {
         !self.is_behind() && self.0.waiting.load(Ordering::Relaxed) == 0
     }
@@ -158,7 +182,8 @@ impl Factory for Throttle {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(self.pace())
+        let pay = self.0.budget.get().map(|budget| Arc::clone(budget).start_meter());
+        Box::new(MergeFilter { pace: self.pace(), rows: 0, pay })
     }
 }
 
@@ -191,9 +216,24 @@ impl Pace {
     }
 }
 
-impl CompactionFilter for Pace {
+struct MergeFilter {
+    pace: Pace,
+    rows: usize,
+    pay: Option<Box<dyn FnMut() + Send>>,
+}
+
+impl CompactionFilter for MergeFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        self.row(item.key().len() + item.value()?.len())?;
+        self.pace.row(item.key().len() + item.value()?.len())?;
+        self.rows += 1;
+        // Large rows end a chunk first.
+        if (self.rows >= METERED_ROWS || self.pace.bytes == 0)
+            && self.pace.throttle.may_yield_cpu()
+            && let Some(pay) = &mut self.pay
+        {
+            self.rows = 0;
+            pay();
+        }
         Ok(Verdict::Keep)
     }
 
@@ -255,5 +295,17 @@ mod tests {
         assert!(throttle.should_throttle());
         throttle.0.runs.store(16, Ordering::Relaxed);
         assert!(!throttle.should_throttle());
+    }
+
+    #[test]
+    fn merges_yield_the_cpu_only_while_level_0_and_the_disk_have_room() {
+        for (runs, is_urgent, may_yield) in
+            [(11, false, true), (12, false, false), (0, true, false)]
+        {
+            let throttle = Throttle::default();
+            throttle.0.runs.store(runs, Ordering::Relaxed);
+            throttle.set_urgent(is_urgent);
+            assert_eq!(throttle.may_yield_cpu(), may_yield, "{runs} runs, urgent: {is_urgent}");
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Lets rebalancing yield to requests, unless the delay endangers a copy or the disk.
 
+use std::sync::Arc;
+
 use annulus_types::GroupId;
 
 use crate::host::Host;
@@ -24,7 +26,7 @@ impl Host {
     }
 
     #[must_use]
-    pub fn pacer(&self) -> &Pacer {
+    pub fn pacer(&self) -> &Arc<Pacer> {
         &self.stores.snapshots.pacer
     }
 }

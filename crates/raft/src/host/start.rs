@@ -93,6 +93,7 @@ impl Host {
         own.skips_boot_history |= weaken.is(Weaken::ForgetBootHistory);
         let links = Arc::new(Links::open(env.clone(), Arc::new(own), book, wal.clone())?);
         let children = Arc::new(Children::open(Arc::clone(&engine), wal.clone(), weaken)?);
+        engine.share_budget(Arc::clone(&snapshots.pacer) as _);
         let stores = Stores { engine, wal, snapshots, children };
         let host = Arc::new(Self::new(env, Arc::new(options), stores, &links, weaken));
         host.stores.wal.time_syncs(Arc::clone(&host.syncs) as _);

@@ -2,21 +2,24 @@
 //!
 //! A rebalance adds capacity only when it ends, but the nodes that give replicas away pay for every row that they
 //! export, hash and delete. That work shares what the node's other work leaves of [`BUSY_PERCENT`] of its cores, and at
-//! least [`MIN_PERCENT`], so that it finishes on a saturated node too.
+//! least [`MIN_PERCENT`], so that it finishes on a saturated node too. The engine's merges share that budget for
+//! as long, because a busy node cannot afford both at once.
 //!
 //! Only the groups that the manager names yield, and only while it keeps naming them. Repairs, drains and the moves of
 //! an older manager therefore keep their pace.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::CpuBudget;
 use annulus_runtime::{BootTime, Clock};
 use annulus_types::GroupId;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 const BUSY_PERCENT: u64 = 80;
-const MIN_PERCENT: u64 = 15;
+const MIN_PERCENT: u64 = 10;
 /// How long an update lasts. A node gets two per second.
 const UPDATE_TTL: Duration = Duration::from_secs(3);
 /// The CPU use is measured over at least this time.
@@ -46,6 +49,8 @@ struct Budget {
     expires: BootTime,
     /// In millionths of a core.
     share: u64,
+    /// Whether the share is at its minimum.
+    is_tight: bool,
     /// When the work so far is paid for.
     paid_until: BootTime,
     /// The time and the process's CPU time at the last measurement, and the paced CPU time since then.
@@ -62,13 +67,14 @@ impl Budget {
         }
         let other = cpu.used.saturating_sub(used_before).saturating_sub(self.paced);
         let other = (other.as_micros() * 1_000_000 / elapsed.as_micros()) as u64;
-        self.share =
-            percent(cpu, BUSY_PERCENT).saturating_sub(other).max(percent(cpu, MIN_PERCENT));
+        let (spare, min) =
+            (percent(cpu, BUSY_PERCENT).saturating_sub(other), percent(cpu, MIN_PERCENT));
+        (self.share, self.is_tight) = (spare.max(min), spare <= min);
         self.sampled = (now, cpu.used);
         self.paced = Duration::ZERO;
     }
 
-    /// Whether the work of `group` yields. Deleted rows have no group.
+    /// Whether the work of `group` yields. Deleted rows and merges have no group.
     fn applies_to(&self, group: Option<GroupId>) -> bool {
         self.clock.boot() < self.expires && group.is_none_or(|group| self.groups.contains(&group))
     }
@@ -89,6 +95,7 @@ impl Pacer {
             expires: now,
             // The node counts as busy until it has been measured.
             share: percent(cpu, MIN_PERCENT),
+            is_tight: true,
             paid_until: now,
             sampled: (now, cpu.used),
             paced: Duration::ZERO,
@@ -103,19 +110,19 @@ impl Pacer {
         *self.budget.lock() = None;
     }
 
-    /// Starts to meter this thread's work for `group`, or for the deletion of rows that no group has any more. Call the
-    /// result on the same thread after each chunk. It blocks until the chunk is paid for.
-    pub fn meter(&self, group: Option<GroupId>) -> impl FnMut() + '_ {
-        let mut started = (thread_cpu_time(), self.now());
+    /// Starts to meter this thread's work for `group`, or for no group. Call the result on the same thread after each
+    /// chunk. It blocks until the chunk is paid for.
+    pub fn meter(self: &Arc<Self>, group: Option<GroupId>) -> impl FnMut() + Send + use<> {
+        let (pacer, mut started) = (Arc::clone(self), (thread_cpu_time(), self.now()));
         move || {
             let (cpu_before, since) = started;
             let cpu = thread_cpu_time().saturating_sub(cpu_before);
-            if let Some(until) = self.charge(group, cpu, since) {
-                while let Some(left) = self.left(group, until) {
+            if let Some(until) = pacer.charge(group, cpu, since) {
+                while let Some(left) = pacer.left(group, until) {
                     std::thread::sleep(left.min(RECHECK_INTERVAL));
                 }
             }
-            started = (thread_cpu_time(), self.now());
+            started = (thread_cpu_time(), pacer.now());
         }
     }
 
@@ -148,6 +155,16 @@ impl Pacer {
     }
 }
 
+impl CpuBudget for Pacer {
+    fn is_tight(&self) -> bool {
+        self.budget.lock().as_ref().is_some_and(|budget| budget.is_tight && budget.applies_to(None))
+    }
+
+    fn start_meter(self: Arc<Self>) -> Box<dyn FnMut() + Send> {
+        Box::new(self.meter(None))
+    }
+}
+
 fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
@@ -177,13 +194,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rebalancing_gets_what_other_work_leaves_but_at_least_its_minimum() {
-        for (other_ms, pause_ms) in [(0, 150), (400, 300), (700, 800), (880, 800)] {
+        for (other_ms, pause_ms) in [(0, 150), (400, 300), (700, 1_200), (880, 1_200)] {
             let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
             update(&pacer, &clock, 0);
-            assert_eq!(pause(&pacer, GROUP, 120), Some(ms(800)));
+            assert_eq!(pause(&pacer, GROUP, 120), Some(ms(1_200)));
             advance(ms(1_000)).await;
             update(&pacer, &clock, other_ms + 120);
             assert_eq!(pause(&pacer, GROUP, 120), Some(ms(pause_ms)), "{other_ms}");
+            assert_eq!(pacer.is_tight(), other_ms >= 700);
+            advance(UPDATE_TTL).await;
+            assert!(!pacer.is_tight(), "the rebalance has ended");
         }
     }
 
@@ -193,9 +213,9 @@ mod tests {
         update(&pacer, &clock, 0);
         let since = pacer.now();
         advance(ms(150)).await;
-        let until = pacer.charge(GROUP, ms(30), since).unwrap();
+        let until = pacer.charge(GROUP, ms(20), since).unwrap();
         assert_eq!(pacer.left(GROUP, until), Some(ms(50)), "the chunk's own time counts");
-        assert_eq!(pause(&pacer, None, 30), Some(ms(250)));
+        assert_eq!(pause(&pacer, None, 20), Some(ms(250)));
         assert_eq!(pause(&pacer, GROUP, 60_000), Some(MAX_PAUSE));
     }
 
@@ -216,11 +236,11 @@ mod tests {
 
     #[test]
     fn meter_blocks_its_thread_until_the_work_is_paid_for() {
-        let (pacer, clock) = (Pacer::default(), Clock::real());
+        let (pacer, clock) = (Arc::<Pacer>::default(), Clock::real());
         let started = clock.boot();
         update(&pacer, &clock, 0);
         let mut pay = pacer.meter(GROUP);
-        let until = thread_cpu_time() + ms(15);
+        let until = thread_cpu_time() + ms(10);
         while thread_cpu_time() < until {}
         pay();
         assert!(clock.boot().since(started) >= ms(100));

@@ -71,7 +71,7 @@ pub(crate) struct SnapshotStore {
     /// One send permit per receiving node.
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) throttle: Throttle,
-    pub(crate) pacer: Pacer,
+    pub(crate) pacer: Arc<Pacer>,
     pub(crate) activity: Activity,
     pub(crate) is_engine_crash_safe: bool,
     /// The node's disk reserve (N4).
@@ -105,7 +105,7 @@ impl SnapshotStore {
             cuts: Arc::new(Semaphore::new(MAX_CUTS)),
             turns: Mutex::default(),
             throttle: Throttle::new(rate),
-            pacer: Pacer::default(),
+            pacer: Arc::default(),
             activity: Activity::default(),
             is_engine_crash_safe,
             reserve_bytes: AtomicU64::new(0),

@@ -1,12 +1,14 @@
 //! Tests of the choice of compactions, on a real tree with scaled-down sizes.
 
+use std::sync::atomic::AtomicU64;
+
 use bytes::Bytes;
 
 use super::*;
 use crate::fjall::shrink::replaced_bytes;
 use crate::fjall::tables::LAST_LEVEL;
 use crate::fjall::testing::{Store, all_keys, key, with_store};
-use crate::{Batch, Engine as _, FjallEngine, FjallOptions};
+use crate::{Batch, CpuBudget, Engine as _, FjallEngine, FjallOptions};
 
 const MEMTABLE_BYTES: u64 = 128 << 10;
 const AMPLE: Room = Room::UNLIMITED;
@@ -90,6 +92,57 @@ fn shrunken_values_are_swept_without_further_writes() {
         finish(&mut compactor, AMPLE);
         assert!(bytes(store) < 2_600_000, "{}", bytes(store));
         assert_eq!(replaced_bytes(&store.shared.keyspace), 0);
+    });
+}
+
+/// A budget that counts the chunks that are paid for, and is tight after the first.
+#[derive(Default)]
+struct ScarceBudget(AtomicU64);
+
+impl CpuBudget for ScarceBudget {
+    fn is_tight(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+
+    fn start_meter(self: Arc<Self>) -> Box<dyn FnMut() + Send> {
+        Box::new(move || {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        })
+    }
+}
+
+#[test]
+fn rewrite_gives_way_while_the_cpu_is_tight() {
+    with_store(MEMTABLE_BYTES, |store| {
+        let mut compactor = fill(store);
+        let budget = Arc::new(ScarceBudget::default());
+        store.engine.share_budget(Arc::clone(&budget) as _);
+        store.delete(0..600);
+        store.flush();
+        compactor.update_survey(AMPLE).unwrap();
+        let mut rewrite = || {
+            compactor.next_quiet_us = 0;
+            store.shared.status.written_bytes.store(0, Ordering::Relaxed);
+            (compactor.rewrite_if_quiet(AMPLE).unwrap(), compactor.backoff)
+        };
+        assert_eq!(rewrite(), (false, 2), "the first rewrite is abandoned");
+        assert_eq!(rewrite(), (false, 2), "the second does not start");
+    });
+}
+
+#[test]
+fn merges_pay_for_their_rows_unless_a_caller_waits() {
+    with_store(16 << 20, |store| {
+        let budget = Arc::new(ScarceBudget::default());
+        store.engine.share_budget(Arc::clone(&budget) as _);
+        let merge = |store: &Store<'_>| {
+            store.tree.major_compact(u64::MAX, 0).unwrap();
+            budget.0.swap(0, Ordering::Relaxed)
+        };
+        store.put(0..3_500, 8);
+        store.flush();
+        assert_eq!(merge(store), 3);
+        assert_eq!(store.shared.throttle.unthrottled(|| merge(store)), 0);
     });
 }
 
