@@ -133,6 +133,23 @@ mod tests {
     }
 
     #[test]
+    fn data_in_few_groups_needs_no_advice() {
+        for (groups, is_needed) in [(16, true), (15, false)] {
+            let mut evidence = cluster_of(64, 1, 500);
+            for sample in &mut evidence.samples {
+                let table = sample.status.table.as_mut().unwrap();
+                table.groups.truncate(groups as usize);
+                table.shards.iter_mut().for_each(|shard| shard.group = shard.group.min(groups));
+                for node in &mut sample.status.nodes {
+                    node.replicas.truncate(groups as usize);
+                    node.shards.iter_mut().for_each(|shard| shard.group = shard.group.min(groups));
+                }
+            }
+            assert_eq!(is_advised(&evidence), is_needed, "{groups} groups");
+        }
+    }
+
+    #[test]
     fn repairs_must_still_fit() {
         let mut evidence = cluster_of(125, 4, 128);
         assert!(is_advised(&evidence));

@@ -7,8 +7,8 @@
 //! 2. a prediction shows a clear gain (`gain`), and
 //! 3. the wait after the last change has passed (`pacing`).
 //!
-//! If data is about to be copied anyway, the present measurements need only show a gain. A join then copies once, and
-//! gives the new nodes replicas of hot groups. Loads get this exception once per change of the nodes.
+//! If data is about to be copied anyway, the present sizes and steady loads need only show a gain. A join then copies
+//! once, and gives the new nodes replicas of hot groups. Loads get this exception once per change of the nodes.
 //!
 //! Nothing is stored while a repair is pending. `status` explains a remaining imbalance to operators.
 
@@ -174,8 +174,8 @@ impl Balancer {
         if !review.may_copy_soon || follows_nodes(state, loads(state)) {
             return None;
         }
-        let present = std::slice::from_ref(&review.seen.measured.as_ref()?.rates);
-        gain::of_loads(state, &review.seen, present, now.group_ms, true).into_command()
+        let steady = std::slice::from_ref(review.seen.measured.as_ref()?.steady_rates.as_ref()?);
+        gain::of_loads(state, &review.seen, steady, now.group_ms, true).into_command()
     }
 
     /// The kinds of imbalance for which the last prediction showed too little gain.

@@ -187,4 +187,16 @@ mod tests {
         assert!(offer.ends_with("0 moves that copy 0 bytes, and later 3 merges"), "{offer}");
         assert_eq!(finer_balance(&state, MERGE_VERSION - 1, 0, 1), None);
     }
+
+    #[test]
+    fn finer_balance_offers_two_groups_per_node_from_five_nodes_on() {
+        let offer = |nodes, version| {
+            let plan = v1::Plan { lanes: 1, growth: true, machine_version: 6, ..plan_of(nodes) };
+            finer_balance(&from_plan(&plan).unwrap(), version, 0, 1)
+        };
+        let five = offer(5, SPREAD_VERSION).unwrap();
+        assert!(five.ends_with("5 splits and 0 moves that copy 0 bytes"), "{five}");
+        assert_eq!(offer(4, SPREAD_VERSION), None);
+        assert_eq!(offer(5, SPREAD_VERSION - 1), None);
+    }
 }

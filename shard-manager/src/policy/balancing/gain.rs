@@ -259,7 +259,8 @@ pub(crate) fn forecast(
 pub(crate) fn settle(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> Work {
     let mut work = Work::default();
     let mut space = seen.space.clone();
-    let windows = Vec::from_iter(seen.measured.as_ref().map(|measured| measured.rates.clone()));
+    let rates = seen.measured.as_ref().map(|it| it.steady_rates.as_ref().unwrap_or(&it.rates));
+    let windows = Vec::from_iter(rates.cloned());
     let mut has_loads = false;
     // The first pass stores the figures that precede the copies, and the second those that wait for `balance_after`.
     for is_first in [true, false] {

@@ -61,6 +61,26 @@ fn new_nodes_take_over_hot_shards() {
 }
 
 #[test]
+fn burst_after_a_pause_does_not_shape_a_join() {
+    for has_new_leader in [false, true] {
+        let mut world = World::new(3, 0);
+        world.rates = vec![100; SHARDS];
+        world.run(1);
+        if has_new_leader {
+            world.elect();
+        }
+        // These shards serve the requests that have waited for three seconds.
+        for shard in world.led_by(1).into_iter().take(20) {
+            world.rates[shard] = 700;
+        }
+        world.grow(6);
+        world.report(500);
+        assert!(world.changes.copies > 0, "{:?}", world.changes);
+        assert_eq!(loads(&world.state), None, "new leader: {has_new_leader}");
+    }
+}
+
+#[test]
 fn join_spreads_unequal_tenants_at_once_and_as_predicted() {
     for seed in 0..8 {
         let mut world = World::new(3, seed);

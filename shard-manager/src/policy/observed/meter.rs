@@ -1,8 +1,9 @@
 //! Collects the sizes and loads that leaders report for their shards.
 //!
 //! Figures belong to shards, so splits, merges and changes of leader need no special case. A rate is the reported
-//! count divided by the reported time, so a lost heartbeat distorts nothing. Loads are kept twice: as a moving
-//! average of a few seconds for operators, and as windows that together span `balance_after` for decisions.
+//! count divided by the reported time, so a lost heartbeat distorts nothing. Loads are kept as a moving
+//! average of a few seconds for operators, and as windows that together span `balance_after` for decisions. A decision
+//! that cannot wait for the windows uses a slower average, the *steady* load.
 //!
 //! A load is measured in *units*: one per request, and more for large reads. Requests are kept only for display.
 
@@ -18,6 +19,9 @@ pub(crate) const WINDOWS: usize = 10;
 const FIGURE_TTL_MS: u64 = 5_000;
 /// The time constant of the moving average.
 const AVERAGE_MS: u64 = 2_000;
+/// The time constant of the steady load, unless a window is shorter. It outlasts the pauses of splits and elections,
+/// and the bursts after them.
+const STEADY_MS: u64 = 20_000;
 
 /// Each shard's live bytes, watch history and load, by shard id.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +31,8 @@ pub struct Measurements {
     pub history_bytes: Option<Vec<u64>>,
     /// Load units per second, which all decisions use.
     pub rates: Vec<u64>,
+    /// The steady load, once all shards have been measured for half of its time constant.
+    pub steady_rates: Option<Vec<u64>>,
     pub requests_per_second: Vec<u64>,
 }
 
@@ -38,6 +44,9 @@ struct Reading {
     /// The moving averages, in thousandths per second.
     milli_units: u64,
     milli_requests: u64,
+    milli_steady: u64,
+    /// The reported time in this term.
+    measured_ms: u64,
     /// The load units and the reported time in the open window.
     units: u64,
     interval_ms: u64,
@@ -62,6 +71,7 @@ impl Meter {
             self.windows.clear();
             self.open_window(now_ms);
         }
+        let steady_ms = self.steady_ms();
         let mut histories = led.history_bytes.iter().copied();
         let mut load_units = led.load_units.iter().copied();
         for ((shard, bytes), requests) in led.shards.iter().zip(&led.bytes).zip(&led.requests) {
@@ -70,12 +80,15 @@ impl Meter {
             let units = load_units.next().unwrap_or(*requests);
             let Some(reading) = self.shards.get_mut(*shard as usize) else { continue };
             let past_ms = if reading.at_ms.is_some() { AVERAGE_MS } else { 0 };
-            let average = |milli_rate: u64, count: u64| {
+            let average = |milli_rate: u64, past_ms: u64, count: u64| {
                 let weighted = milli_rate * past_ms + count * 1_000_000;
                 weighted.checked_div(past_ms + led.interval_ms).unwrap_or(0)
             };
-            reading.milli_units = average(reading.milli_units, units);
-            reading.milli_requests = average(reading.milli_requests, *requests);
+            reading.milli_units = average(reading.milli_units, past_ms, units);
+            reading.milli_requests = average(reading.milli_requests, past_ms, *requests);
+            reading.milli_steady =
+                average(reading.milli_steady, reading.measured_ms.min(steady_ms), units);
+            reading.measured_ms += led.interval_ms;
             reading.at_ms = Some(now_ms);
             reading.bytes = *bytes;
             reading.history_bytes = history_bytes;
@@ -101,6 +114,17 @@ impl Meter {
         }
     }
 
+    fn steady_ms(&self) -> u64 {
+        self.window_ms.clamp(AVERAGE_MS, STEADY_MS)
+    }
+
+    fn steady_rates(&self) -> Option<Vec<u64>> {
+        let rate = |reading: &Reading| {
+            (reading.measured_ms >= self.steady_ms() / 2).then(|| rounded(reading.milli_steady))
+        };
+        self.shards.iter().map(rate).collect()
+    }
+
     /// The present figures, or `None` unless every shard has a fresh report.
     pub fn measurements(&self, now_ms: u64) -> Option<Measurements> {
         let is_fresh =
@@ -108,11 +132,11 @@ impl Meter {
         if self.shards.is_empty() || !self.shards.iter().all(is_fresh) {
             return None;
         }
-        let rounded = |milli_rate: u64| (milli_rate + 500) / 1_000;
         Some(Measurements {
             bytes: self.shards.iter().map(|reading| reading.bytes).collect(),
             history_bytes: self.shards.iter().map(|reading| reading.history_bytes).collect(),
             rates: self.shards.iter().map(|reading| rounded(reading.milli_units)).collect(),
+            steady_rates: self.steady_rates(),
             requests_per_second: self
                 .shards
                 .iter()
@@ -120,4 +144,8 @@ impl Meter {
                 .collect(),
         })
     }
+}
+
+fn rounded(milli_rate: u64) -> u64 {
+    (milli_rate + 500) / 1_000
 }

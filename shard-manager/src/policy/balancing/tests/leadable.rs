@@ -12,6 +12,7 @@ use crate::policy::planner::Constraints;
 use crate::policy::planner_adapter::{
     WeightSource, groups_of, is_settled, nodes_of, plan, plan_steps,
 };
+use crate::policy::schedule::Schedule;
 use crate::policy::shares::Owners;
 use crate::stored::command::balance::sizes;
 use crate::stored::command::moves::apply_weights;
@@ -84,6 +85,17 @@ fn upgraded_cluster_crowds_the_load_until_it_adopts_the_rule() {
     world.run(60);
     assert!(world.busiest() <= 130, "{}", world.busiest());
     assert!(world.size_range().1 <= 130, "{:?}", world.size_range());
+}
+
+#[test]
+fn adoption_alone_makes_a_plan_due() {
+    let mut world = World::new(6, 1);
+    world.set_spreads_leaders(false);
+    add_cold_tag(&mut world, HALF_OF_THE_DATA);
+    let mut schedule = Schedule::default();
+    assert_eq!(schedule.next(&world.state, &BTreeSet::new(), world.now_ms), []);
+    world.set_spreads_leaders(true);
+    assert_eq!(schedule.next(&world.state, &BTreeSet::new(), world.now_ms).len(), 1);
 }
 
 #[test]

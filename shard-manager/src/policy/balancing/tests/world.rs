@@ -130,15 +130,21 @@ impl World {
     }
 
     pub fn tick(&mut self) {
-        self.now_ms += MINUTE_MS;
-        let noisy = |shard| self.rates[shard] * (54 + self.below(13) as u64);
+        self.report(MINUTE_MS);
+    }
+
+    /// Reports the figures of the next `interval_ms`, and lets the manager come to rest.
+    pub fn report(&mut self, interval_ms: u64) {
+        self.now_ms += interval_ms;
+        let noisy =
+            |shard| self.rates[shard] * (54 + self.below(13) as u64) * interval_ms / MINUTE_MS;
         let led = v1::LedShards {
             shards: (0..SHARDS as u64).collect(),
             requests: (0..SHARDS).map(noisy).collect(),
             bytes: self.bytes.clone(),
             history_bytes: Default::default(),
             load_units: Vec::new(),
-            interval_ms: MINUTE_MS,
+            interval_ms,
         };
         self.observed.meter.record(&self.state, &led, self.now_ms);
         assert!((0..500).any(|_| !self.round()), "the manager never comes to rest");
