@@ -23,8 +23,10 @@ use crate::round::{PREFIX, VALUE_BYTES};
 
 /// Throttled servers need this long to fill their queues.
 const WARM_UP: Duration = Duration::from_secs(3);
+/// Gets also fill the row caches first, which would otherwise favour the larger clusters.
+const READ_WARM_UP: Duration = Duration::from_secs(12);
 /// Transactions are slower, so that as many of them in flight would miss their deadline.
-const CALLS_PER_TXN: usize = 4;
+const CALLS_PER_TXN: usize = 16;
 
 #[derive(Clone, Copy)]
 pub enum Pace {
@@ -97,7 +99,7 @@ impl<T: Target + Clone> Load<'_, T> {
         let (env, plan, meter) = (self.env, self.plan(call, pace), Meter::default());
         let mut cpu = None;
         let observe = async {
-            sleep(WARM_UP).await;
+            sleep(plan.warm_up).await;
             let before = CpuCounters::read(env, processes).await?;
             let after = CpuCounters::read(env, &period.await).await?;
             anyhow::Ok(after.since(&before, self.args.cpu_percent))
@@ -128,16 +130,16 @@ impl<T: Target + Clone> Load<'_, T> {
                 (Some(rate), (rate * DEFAULT_DEADLINE.as_secs_f64()) as usize + saturating)
             }
         };
+        let (workload, warm_up) = match call {
+            Call::Put | Call::Txn => (Workload::Put, WARM_UP),
+            Call::CpGet | Call::ApGet => (Workload::Get, READ_WARM_UP),
+        };
         Plan {
-            workload: if matches!(call, Call::Put | Call::Txn) {
-                Workload::Put
-            } else {
-                Workload::Get
-            },
+            workload,
             distribution: Distribution::Uniform,
             in_flight: in_flight.min(MAX_IN_FLIGHT),
             rate,
-            warm_up: WARM_UP,
+            warm_up,
             length: Duration::MAX,
             seed: self.env.random.below(1 << 32),
         }

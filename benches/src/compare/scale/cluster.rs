@@ -14,7 +14,7 @@ use crate::launcher::{Launcher, ensure_fixed_syncs};
 use crate::store::System;
 
 /// Each poll runs the planner on a node's small quota, so faster polling would lower the rates.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The manager may look settled between two steps, so its rest must last this long.
 const REST_PERIOD: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
@@ -51,10 +51,24 @@ impl QuotaCluster {
 
     /// Adds nodes until there are `size`, and waits until they have taken over their share.
     pub async fn grow(&mut self, size: u16, limit: Duration) -> Result<()> {
+        // As the manual advises, the manager plans only once it knows all new nodes.
+        self.set_paused(true).await?;
         while *self.nodes.nodes().end() < size {
             self.nodes.add_node()?;
         }
-        self.wait(Duration::ZERO, limit).await.context("the join has not finished")
+        let deadline = Instant::now() + REST_TIMEOUT;
+        while let Err(error) = self.running_nodes().await {
+            ensure!(Instant::now() < deadline, "the nodes have not joined: {error:#}");
+            sleep(POLL_INTERVAL).await;
+        }
+        self.set_paused(false).await?;
+        self.wait(POLL_INTERVAL, limit).await.context("the join has not finished")
+    }
+
+    async fn set_paused(&self, is_paused: bool) -> Result<()> {
+        let settings = SettingsChange { paused: Some(is_paused), ..Default::default() };
+        self.observer.admin().change_settings(settings, false).await?;
+        Ok(())
     }
 
     /// Waits until the manager is at rest and the leaders have stopped moving.
@@ -94,11 +108,9 @@ impl QuotaCluster {
         }
     }
 
-    /// Returns the term of each group's leader, or the reason why the cluster is not settled.
-    async fn settled_leaders(&self) -> Result<BTreeMap<u64, u64>> {
-        let admin = self.observer.admin();
-        // The manager is also settled before it notices a new or dead node, so the nodes are checked first.
-        let overview = admin.overview().await?;
+    /// Returns the running nodes, if no move is unfinished and the manager knows which nodes run.
+    async fn running_nodes(&self) -> Result<Vec<u16>> {
+        let overview = self.observer.admin().overview().await?;
         ensure!(overview.moves.is_empty(), "{} moves are unfinished", overview.moves.len());
         let mut running = Vec::new();
         for node in self.nodes.nodes() {
@@ -113,8 +125,15 @@ impl QuotaCluster {
                 "node {node} is not {expected:?}"
             );
         }
+        Ok(running)
+    }
+
+    /// Returns the term of each group's leader, or the reason why the cluster is not settled.
+    async fn settled_leaders(&self) -> Result<BTreeMap<u64, u64>> {
+        // The manager is also settled before it notices a new or dead node, so the nodes are checked first.
+        let running = self.running_nodes().await?;
         ensure!(
-            admin.growth().await?.settled,
+            self.observer.admin().growth().await?.settled,
             "a split, move or leader transfer is running or due"
         );
         let table = self.observer.routes().await?;

@@ -48,11 +48,11 @@ pub struct Scale {
     /// CPU quota of each server, as a percentage of one core
     #[arg(long, value_name = "N", default_value = "8", value_parser = count_in::<u64>(4..=400))]
     pub cpu_percent: u64,
-    /// Concurrent operations per server; transactions use a quarter of them
-    #[arg(long, value_name = "N", default_value = "256", value_parser = count_in::<usize>(4..=1_024))]
+    /// Concurrent operations per server; transactions use a sixteenth of them
+    #[arg(long, value_name = "N", default_value = "256", value_parser = count_in::<usize>(16..=1_024))]
     pub in_flight: usize,
     /// Number of keys, except in the joins
-    #[arg(long, value_name = "N", default_value = "30000", value_parser = count_in::<u64>(1..=10_000_000))]
+    #[arg(long, value_name = "N", default_value = "10000", value_parser = count_in::<u64>(1..=10_000_000))]
     pub keys: u64,
     /// Number of keys in the joins
     #[arg(long, value_name = "N", default_value = "200000", value_parser = count_in::<u64>(1..=10_000_000))]
