@@ -53,7 +53,8 @@ export function table(columns, rows, attributes = () => ({})) {
 
 export function verdict({ level, headline, findings = [], advice = [], skipped = [] }, plans, hasAll) {
   const [symbol, name] = LEVELS[level];
-  const pending = plans?.unfinished.length;
+  // A planned merge may be many minutes away, and moves nothing.
+  const pending = plans?.unfinished.filter((it) => isRunning(it) || it.kind !== "MERGE").length;
   const more = [
     findings.length > MAX_FINDINGS && plural(findings.length - MAX_FINDINGS, "more finding"),
     skipped.length > 0 && plural(skipped.length, "skipped check"),

@@ -435,7 +435,10 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
         ),
         _ if count > 0 => format!("plan {id}, {count} steps\n"),
         _ if plan.unmet.iter().any(|goal| goal.starts_with(FINER_FIRST)) => {
-            format!("plan {id}, which adopts this release's finer balance\n")
+            format!(
+                "plan {id}, which adopts this release's finer balance; its splits and moves are planned afterwards, so \
+                    the figures below do not show their effect\n"
+            )
         }
         0 if !plan.merges.is_empty() => {
             format!(

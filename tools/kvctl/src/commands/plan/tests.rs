@@ -245,3 +245,12 @@ the merges do not start yet: node 2 is down
 ";
     assert_eq!(plan_table(&plan, &names()), expected);
 }
+
+#[test]
+fn offer_of_the_finer_balance_says_that_the_figures_omit_it() {
+    let unmet = vec![format!("{FINER_FIRST} 5 splits")];
+    let plan = v1::RebalancePlan { plan: 7, unmet, ..Default::default() };
+    let text = plan_table(&PlanView::new(&plan, &v1::GrowthStatus::default()), &names());
+    let head = text.lines().next().unwrap();
+    assert!(head.starts_with("plan 7, which adopts") && head.ends_with("their effect"), "{text}");
+}
