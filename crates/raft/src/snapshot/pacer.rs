@@ -49,7 +49,7 @@ struct Budget {
     expires: BootTime,
     /// In millionths of a core.
     share: u64,
-    /// Whether the share is at its minimum.
+    /// Whether the last measurement left no more than the minimum share.
     is_tight: bool,
     /// When the work so far is paid for.
     paid_until: BootTime,
@@ -93,9 +93,9 @@ impl Pacer {
             clock: clock.clone(),
             groups: BTreeSet::new(),
             expires: now,
-            // The node counts as busy until it has been measured.
+            // The share starts at its minimum, until the node has been measured.
             share: percent(cpu, MIN_PERCENT),
-            is_tight: true,
+            is_tight: false,
             paid_until: now,
             sampled: (now, cpu.used),
             paced: Duration::ZERO,
@@ -194,13 +194,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rebalancing_gets_what_other_work_leaves_but_at_least_its_minimum() {
-        for (other_ms, pause_ms) in [(0, 150), (400, 300), (700, 1_200), (880, 1_200)] {
+        for (other_ms, pause_ms) in [(0, 125), (400, 250), (700, 1_000), (880, 1_000)] {
             let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
             update(&pacer, &clock, 0);
-            assert_eq!(pause(&pacer, GROUP, 120), Some(ms(1_200)));
+            assert_eq!(pause(&pacer, GROUP, 100), Some(ms(1_000)));
+            assert!(!pacer.is_tight(), "an idle node must not abandon a rewrite");
             advance(ms(1_000)).await;
-            update(&pacer, &clock, other_ms + 120);
-            assert_eq!(pause(&pacer, GROUP, 120), Some(ms(pause_ms)), "{other_ms}");
+            update(&pacer, &clock, other_ms + 100);
+            assert_eq!(pause(&pacer, GROUP, 100), Some(ms(pause_ms)), "{other_ms}");
             assert_eq!(pacer.is_tight(), other_ms >= 700);
             advance(UPDATE_TTL).await;
             assert!(!pacer.is_tight(), "the rebalance has ended");

@@ -29,7 +29,7 @@ pub struct Measurements {
     pub bytes: Vec<u64>,
     /// `None` if an older release leads any shard.
     pub history_bytes: Option<Vec<u64>>,
-    /// Load units per second, which all decisions use.
+    /// Load units per second, over the last few seconds.
     pub rates: Vec<u64>,
     /// The steady load, once all shards have been measured for half of its time constant.
     pub steady_rates: Option<Vec<u64>>,
