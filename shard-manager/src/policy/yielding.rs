@@ -8,13 +8,18 @@ use annulus_proto::v1;
 use crate::policy::observed::ObservedState;
 use crate::policy::planner_adapter::{REBALANCE, is_dead};
 use crate::policy::voters::wanted_in_data_groups;
+use crate::stored::command::splits;
 use crate::stored::state::StateExt;
 
 /// The data groups whose copies may yield. `now_ms` is on the replicated clock.
 pub(crate) fn groups(state: &v1::ManagerState, observed: &ObservedState, now_ms: u64) -> Vec<u64> {
     let is_copy = |step: &&v1::Move| step.group != 0 && step.kind() == v1::MoveKind::Reseat;
     let copies: Vec<&v1::Move> = state.unfinished().filter(is_copy).collect();
-    if copies.is_empty() || copies.iter().any(|step| step.priority != REBALANCE) {
+    // A split copies nothing, but it starts a join, and naming its group paces the nodes' merges.
+    let split = splits::running(state).map(|split| split.group);
+    if (copies.is_empty() && split.is_none())
+        || copies.iter().any(|step| step.priority != REBALANCE)
+    {
         return Vec::new();
     }
     let corrupt = observed.corrupt(state);
@@ -32,7 +37,7 @@ pub(crate) fn groups(state: &v1::ManagerState, observed: &ObservedState, now_ms:
         return Vec::new();
     }
     // The other groups copy only to let a lagging voter catch up, which must not wait.
-    state.running().filter(is_copy).map(|step| step.group).collect()
+    state.running().filter(is_copy).map(|step| step.group).chain(split).collect()
 }
 
 #[cfg(test)]
@@ -59,6 +64,14 @@ mod tests {
             |state: &mut v1::ManagerState| state.nodes[4].set_state(v1::NodeState::Down);
         assert_eq!(yielding(&goes_down, 1_000), [group]);
         assert_eq!(yielding(&goes_down, rebalancing.settings().down_after_ms), [0; 0]);
+
+        let only_splits = |state: &mut v1::ManagerState| {
+            state.moves.clear();
+            let split =
+                v1::Split { group, state: v1::SplitState::Running.into(), ..Default::default() };
+            state.growth.get_or_insert_default().splits.push(split);
+        };
+        assert_eq!(yielding(&only_splits, 0), [group]);
 
         let member = rebalancing.groups[1].members[0];
         let reasons: [&dyn Fn(&mut v1::ManagerState); 6] = [

@@ -2,8 +2,9 @@
 //!
 //! A rebalance adds capacity only when it ends, but the nodes that give replicas away pay for every row that they
 //! export, hash and delete. That work shares what the node's other work leaves of [`BUSY_PERCENT`] of its cores, and at
-//! least [`MIN_PERCENT`], so that it finishes on a saturated node too. The engine's merges share that budget for
-//! as long, because a busy node cannot afford both at once.
+//! least [`MIN_PERCENT`], so that it finishes on a saturated node too. The engine's merges get the same share for as
+//! long, so that none takes half of a small quota. They have an account of their own, because merges that fall behind
+//! must catch up at full speed.
 //!
 //! Only the groups that the manager names yield, and only while it keeps naming them. Repairs, drains and the moves of
 //! an older manager therefore keep their pace.
@@ -20,8 +21,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 const BUSY_PERCENT: u64 = 80;
 const MIN_PERCENT: u64 = 10;
-/// How long an update lasts. A node gets two per second.
-const UPDATE_TTL: Duration = Duration::from_secs(3);
+/// How long an update lasts. A node gets two per second, but an overloaded one can miss them for several seconds.
+const UPDATE_TTL: Duration = Duration::from_secs(10);
 /// The CPU use is measured over at least this time.
 const MIN_SAMPLE: Duration = Duration::from_millis(250);
 /// No chunk waits for longer, so a copy never looks stalled.
@@ -34,6 +35,12 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct CpuUse {
     pub used: Duration,
     pub millicores: u32,
+}
+
+#[derive(Clone, Copy)]
+enum Account {
+    Rebalance,
+    Merges,
 }
 
 /// The budget that all rebalancing on a node shares.
@@ -51,8 +58,8 @@ struct Budget {
     share: u64,
     /// Whether the last measurement left no more than the minimum share.
     is_tight: bool,
-    /// When the work so far is paid for.
-    paid_until: BootTime,
+    /// When the work so far is paid for, by [`Account`].
+    paid_until: [BootTime; 2],
     /// The time and the process's CPU time at the last measurement, and the paced CPU time since then.
     sampled: (BootTime, Duration),
     paced: Duration,
@@ -96,7 +103,7 @@ impl Pacer {
             // The share starts at its minimum, until the node has been measured.
             share: percent(cpu, MIN_PERCENT),
             is_tight: false,
-            paid_until: now,
+            paid_until: [now; 2],
             sampled: (now, cpu.used),
             paced: Duration::ZERO,
         });
@@ -110,19 +117,23 @@ impl Pacer {
         *self.budget.lock() = None;
     }
 
-    /// Starts to meter this thread's work for `group`, or for no group. Call the result on the same thread after each
-    /// chunk. It blocks until the chunk is paid for.
+    /// Starts to meter this thread's work for `group`, or for the deletion of rows that no group has any more. Call the
+    /// result on the same thread after each chunk. It blocks until the chunk is paid for.
     pub fn meter(self: &Arc<Self>, group: Option<GroupId>) -> impl FnMut() + Send + use<> {
-        let (pacer, mut started) = (Arc::clone(self), (thread_cpu_time(), self.now()));
+        Arc::clone(self).meter_on(Account::Rebalance, group)
+    }
+
+    fn meter_on(self: Arc<Self>, account: Account, group: Option<GroupId>) -> impl FnMut() + Send {
+        let mut started = (thread_cpu_time(), self.now());
         move || {
             let (cpu_before, since) = started;
             let cpu = thread_cpu_time().saturating_sub(cpu_before);
-            if let Some(until) = pacer.charge(group, cpu, since) {
-                while let Some(left) = pacer.left(group, until) {
+            if let Some(until) = self.charge(account, group, cpu, since) {
+                while let Some(left) = self.left(group, until) {
                     std::thread::sleep(left.min(RECHECK_INTERVAL));
                 }
             }
-            started = (thread_cpu_time(), pacer.now());
+            started = (thread_cpu_time(), self.now());
         }
     }
 
@@ -133,6 +144,7 @@ impl Pacer {
     /// Accounts for a chunk that began at `since`, and returns when it is paid for. Idle time earns no credit.
     fn charge(
         &self,
+        account: Account,
         group: Option<GroupId>,
         cpu: Duration,
         since: Option<BootTime>,
@@ -141,10 +153,10 @@ impl Pacer {
         let budget = budget.as_mut().filter(|budget| budget.applies_to(group))?;
         let now = budget.clock.boot();
         let price = Duration::from_micros(cpu.as_micros() as u64 * 1_000_000 / budget.share);
-        let paid_until = budget.paid_until.max(since.unwrap_or(now)).plus(price);
-        budget.paid_until = paid_until.min(now.plus(MAX_PAUSE));
         budget.paced += cpu;
-        Some(budget.paid_until)
+        let paid_until = &mut budget.paid_until[account as usize];
+        *paid_until = (*paid_until).max(since.unwrap_or(now)).plus(price).min(now.plus(MAX_PAUSE));
+        Some(*paid_until)
     }
 
     /// The rest of a pause, unless it is over or pacing has ended.
@@ -161,7 +173,7 @@ impl CpuBudget for Pacer {
     }
 
     fn start_meter(self: Arc<Self>) -> Box<dyn FnMut() + Send> {
-        Box::new(self.meter(None))
+        Box::new(self.meter_on(Account::Merges, None))
     }
 }
 
@@ -189,7 +201,7 @@ mod tests {
 
     /// The pause after a chunk that has just ended, and took no wall time.
     fn pause(pacer: &Pacer, group: Option<GroupId>, cpu_ms: u64) -> Option<Duration> {
-        pacer.left(group, pacer.charge(group, ms(cpu_ms), None)?)
+        pacer.left(group, pacer.charge(Account::Rebalance, group, ms(cpu_ms), None)?)
     }
 
     #[tokio::test(start_paused = true)]
@@ -209,15 +221,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn all_work_shares_the_budget_and_no_pause_looks_like_a_stall() {
+    async fn copies_share_an_account_and_no_pause_looks_like_a_stall() {
         let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
         update(&pacer, &clock, 0);
         let since = pacer.now();
         advance(ms(150)).await;
-        let until = pacer.charge(GROUP, ms(20), since).unwrap();
+        let until = pacer.charge(Account::Rebalance, GROUP, ms(20), since).unwrap();
         assert_eq!(pacer.left(GROUP, until), Some(ms(50)), "the chunk's own time counts");
         assert_eq!(pause(&pacer, None, 20), Some(ms(250)));
         assert_eq!(pause(&pacer, GROUP, 60_000), Some(MAX_PAUSE));
+        let until = pacer.charge(Account::Merges, None, ms(20), None).unwrap();
+        assert_eq!(pacer.left(None, until), Some(ms(200)), "a merge does not wait for the copies");
     }
 
     #[tokio::test(start_paused = true)]
@@ -226,7 +240,7 @@ mod tests {
         assert_eq!(pause(&pacer, None, 30), None);
         update(&pacer, &clock, 0);
         assert_eq!(pause(&pacer, Some(GroupId(8)), 30), None);
-        let until = pacer.charge(GROUP, ms(60_000), None).unwrap();
+        let until = clock.boot().plus(2 * UPDATE_TTL);
         advance(UPDATE_TTL).await;
         assert_eq!(pacer.left(GROUP, until), None);
         update(&pacer, &clock, 0);
