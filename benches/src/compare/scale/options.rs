@@ -18,12 +18,7 @@ pub struct Scale {
     #[arg(long, value_name = "PATH", value_parser = program)]
     pub program: PathBuf,
     /// Phases to measure
-    #[arg(
-        long,
-        value_name = "NAME,…",
-        value_delimiter = ',',
-        default_value = "healthy,dead,join,paced-join,etcd"
-    )]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "healthy,dead,etcd")]
     pub phases: Vec<Phase>,
     /// Operations to measure; the joins always use puts
     #[arg(
@@ -135,7 +130,7 @@ pub mod tests {
     #[test]
     fn flags_choose_clusters_and_workloads() {
         use Phase::{Dead, Etcd, Healthy, Join, PacedJoin};
-        let all = parse("").unwrap();
+        let all = parse("--phases healthy,dead,join,paced-join,etcd").unwrap();
         assert_eq!(all.quota_us(), 2_000);
         assert_eq!(
             all.clusters(),
