@@ -15,8 +15,8 @@ use crate::stored::state::StateExt;
 pub(crate) fn groups(state: &v1::ManagerState, observed: &ObservedState, now_ms: u64) -> Vec<u64> {
     let is_copy = |step: &&v1::Move| step.group != 0 && step.kind() == v1::MoveKind::Reseat;
     let copies: Vec<&v1::Move> = state.unfinished().filter(is_copy).collect();
-    // A split copies nothing, but it starts a join, and naming its group paces the nodes' merges.
-    let split = splits::running(state).map(|split| split.group);
+    // A join begins with splits, and any name in the list paces the nodes' merges. The child has nothing to copy yet.
+    let split = splits::running(state).map(splits::child_of);
     if (copies.is_empty() && split.is_none())
         || copies.iter().any(|step| step.priority != REBALANCE)
     {
@@ -67,11 +67,12 @@ mod tests {
 
         let only_splits = |state: &mut v1::ManagerState| {
             state.moves.clear();
-            let split =
+            let mut split =
                 v1::Split { group, state: v1::SplitState::Running.into(), ..Default::default() };
+            split.command.get_or_insert_default().child = 99;
             state.growth.get_or_insert_default().splits.push(split);
         };
-        assert_eq!(yielding(&only_splits, 0), [group]);
+        assert_eq!(yielding(&only_splits, 0), [99], "a voter of the parent may need to catch up");
 
         let member = rebalancing.groups[1].members[0];
         let reasons: [&dyn Fn(&mut v1::ManagerState); 6] = [

@@ -2,9 +2,9 @@
 //!
 //! A rebalance adds capacity only when it ends, but the nodes that give replicas away pay for every row that they
 //! export, hash and delete. That work shares what the node's other work leaves of [`BUSY_PERCENT`] of its cores, and at
-//! least [`MIN_PERCENT`], so that it finishes on a saturated node too. The engine's merges get the same share for as
-//! long, so that none takes half of a small quota. They have an account of their own, because merges that fall behind
-//! must catch up at full speed.
+//! least [`MIN_PERCENT`], so that it finishes on a saturated node too. The engine's merges are paced for as long, so
+//! that none takes half of a small quota. They have the first claim on the spare time and a minimum of their own,
+//! because merges that fall too far behind catch up at full speed.
 //!
 //! Only the groups that the manager names yield, and only while it keeps naming them. Repairs, drains and the moves of
 //! an older manager therefore keep their pace.
@@ -54,15 +54,15 @@ struct Budget {
     clock: Clock,
     groups: BTreeSet<GroupId>,
     expires: BootTime,
-    /// In millionths of a core.
-    share: u64,
+    /// In millionths of a core, by [`Account`].
+    shares: [u64; 2],
     /// Whether the last measurement left no more than the minimum share.
     is_tight: bool,
     /// When the work so far is paid for, by [`Account`].
     paid_until: [BootTime; 2],
-    /// The time and the process's CPU time at the last measurement, and the paced CPU time since then.
+    /// The time and the process's CPU time at the last measurement, and each account's CPU time since then.
     sampled: (BootTime, Duration),
-    paced: Duration,
+    paced: [Duration; 2],
 }
 
 impl Budget {
@@ -72,13 +72,17 @@ impl Budget {
         if elapsed < MIN_SAMPLE {
             return;
         }
-        let other = cpu.used.saturating_sub(used_before).saturating_sub(self.paced);
-        let other = (other.as_micros() * 1_000_000 / elapsed.as_micros()) as u64;
-        let (spare, min) =
-            (percent(cpu, BUSY_PERCENT).saturating_sub(other), percent(cpu, MIN_PERCENT));
-        (self.share, self.is_tight) = (spare.max(min), spare <= min);
+        let share_of = |used: Duration| (used.as_micros() * 1_000_000 / elapsed.as_micros()) as u64;
+        let paced: Duration = self.paced.iter().sum();
+        let other = share_of(cpu.used.saturating_sub(used_before).saturating_sub(paced));
+        let merges = share_of(self.paced[Account::Merges as usize]);
+        let spare = percent(cpu, BUSY_PERCENT).saturating_sub(other);
+        let min = percent(cpu, MIN_PERCENT);
+        self.shares[Account::Merges as usize] = spare.max(min);
+        self.shares[Account::Rebalance as usize] = spare.saturating_sub(merges).max(min);
+        self.is_tight = spare <= min;
         self.sampled = (now, cpu.used);
-        self.paced = Duration::ZERO;
+        self.paced = Default::default();
     }
 
     /// Whether the work of `group` yields. Deleted rows and merges have no group.
@@ -100,12 +104,12 @@ impl Pacer {
             clock: clock.clone(),
             groups: BTreeSet::new(),
             expires: now,
-            // The share starts at its minimum, until the node has been measured.
-            share: percent(cpu, MIN_PERCENT),
+            // The shares start at their minimum, until the node has been measured.
+            shares: [percent(cpu, MIN_PERCENT); 2],
             is_tight: false,
             paid_until: [now; 2],
             sampled: (now, cpu.used),
-            paced: Duration::ZERO,
+            paced: Default::default(),
         });
         budget.groups = groups;
         budget.expires = now.plus(UPDATE_TTL);
@@ -152,8 +156,9 @@ impl Pacer {
         let mut budget = self.budget.lock();
         let budget = budget.as_mut().filter(|budget| budget.applies_to(group))?;
         let now = budget.clock.boot();
-        let price = Duration::from_micros(cpu.as_micros() as u64 * 1_000_000 / budget.share);
-        budget.paced += cpu;
+        let share = budget.shares[account as usize];
+        let price = Duration::from_micros(cpu.as_micros() as u64 * 1_000_000 / share);
+        budget.paced[account as usize] += cpu;
         let paid_until = &mut budget.paid_until[account as usize];
         *paid_until = (*paid_until).max(since.unwrap_or(now)).plus(price).min(now.plus(MAX_PAUSE));
         Some(*paid_until)
@@ -217,6 +222,18 @@ mod tests {
             assert_eq!(pacer.is_tight(), other_ms >= 700);
             advance(UPDATE_TTL).await;
             assert!(!pacer.is_tight(), "the rebalance has ended");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn copies_get_only_the_spare_time_that_merges_leave() {
+        for (merges_ms, pause_ms) in [(0, 200), (250, 400), (500, 1_000)] {
+            let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
+            update(&pacer, &clock, 0);
+            pacer.charge(Account::Merges, None, ms(merges_ms), None);
+            advance(ms(1_000)).await;
+            update(&pacer, &clock, 300 + merges_ms);
+            assert_eq!(pause(&pacer, GROUP, 100), Some(ms(pause_ms)), "{merges_ms}");
         }
     }
 
