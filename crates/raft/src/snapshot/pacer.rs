@@ -4,7 +4,8 @@
 //! export, hash and delete. That work shares what the node's other work leaves of [`BUSY_PERCENT`] of its cores, and at
 //! least [`MIN_PERCENT`], so that it finishes on a saturated node too. The engine's merges are paced for as long, so
 //! that none takes half of a small quota. They have the first claim on the spare time and a minimum of their own,
-//! because merges that fall too far behind catch up at full speed.
+//! because merges that fall too far behind catch up at full speed. A new replica applies its backlog with at least
+//! [`MIN_CATCH_UP_PERCENT`], because it must outrun its group's writes.
 //!
 //! Only the groups that the manager names yield, and only while it keeps naming them. Repairs, drains and the moves of
 //! an older manager therefore keep their pace.
@@ -21,6 +22,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 const BUSY_PERCENT: u64 = 80;
 const MIN_PERCENT: u64 = 10;
+const MIN_CATCH_UP_PERCENT: u64 = 25;
 /// How long an update lasts. A node gets two per second, but an overloaded one can miss them for several seconds.
 const UPDATE_TTL: Duration = Duration::from_secs(10);
 /// The CPU use is measured over at least this time.
@@ -41,6 +43,7 @@ pub struct CpuUse {
 enum Account {
     Rebalance,
     Merges,
+    CatchUp,
 }
 
 /// The budget that all rebalancing on a node shares.
@@ -55,14 +58,14 @@ struct Budget {
     groups: BTreeSet<GroupId>,
     expires: BootTime,
     /// In millionths of a core, by [`Account`].
-    shares: [u64; 2],
+    shares: [u64; 3],
     /// Whether the last measurement left no more than the minimum share.
     is_tight: bool,
     /// When the work so far is paid for, by [`Account`].
-    paid_until: [BootTime; 2],
+    paid_until: [BootTime; 3],
     /// The time and the process's CPU time at the last measurement, and each account's CPU time since then.
     sampled: (BootTime, Duration),
-    paced: [Duration; 2],
+    paced: [Duration; 3],
 }
 
 impl Budget {
@@ -79,7 +82,9 @@ impl Budget {
         let spare = percent(cpu, BUSY_PERCENT).saturating_sub(other);
         let min = percent(cpu, MIN_PERCENT);
         self.shares[Account::Merges as usize] = spare.max(min);
-        self.shares[Account::Rebalance as usize] = spare.saturating_sub(merges).max(min);
+        let rest = spare.saturating_sub(merges);
+        self.shares[Account::Rebalance as usize] = rest.max(min);
+        self.shares[Account::CatchUp as usize] = rest.max(percent(cpu, MIN_CATCH_UP_PERCENT));
         self.is_tight = spare <= min;
         self.sampled = (now, cpu.used);
         self.paced = Default::default();
@@ -105,9 +110,9 @@ impl Pacer {
             groups: BTreeSet::new(),
             expires: now,
             // The shares start at their minimum, until the node has been measured.
-            shares: [percent(cpu, MIN_PERCENT); 2],
+            shares: [MIN_PERCENT, MIN_PERCENT, MIN_CATCH_UP_PERCENT].map(|min| percent(cpu, min)),
             is_tight: false,
-            paid_until: [now; 2],
+            paid_until: [now; 3],
             sampled: (now, cpu.used),
             paced: Default::default(),
         });
@@ -141,7 +146,18 @@ impl Pacer {
         }
     }
 
-    fn now(&self) -> Option<BootTime> {
+    /// Waits until entries of `group` that a new replica began to apply at `since` are paid for.
+    pub(crate) async fn pay_for_catch_up(&self, group: GroupId, cpu: Duration, since: BootTime) {
+        let Some(until) = self.charge(Account::CatchUp, Some(group), cpu, Some(since)) else {
+            return;
+        };
+        while let Some(left) = self.left(Some(group), until) {
+            tokio::time::sleep(left.min(RECHECK_INTERVAL)).await;
+        }
+    }
+
+    /// The time, unless nothing is paced.
+    pub(crate) fn now(&self) -> Option<BootTime> {
         self.budget.lock().as_ref().map(|budget| budget.clock.boot())
     }
 
@@ -182,7 +198,7 @@ impl CpuBudget for Pacer {
     }
 }
 
-fn thread_cpu_time() -> Duration {
+pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
@@ -234,6 +250,25 @@ mod tests {
             advance(ms(1_000)).await;
             update(&pacer, &clock, 300 + merges_ms);
             assert_eq!(pause(&pacer, GROUP, 100), Some(ms(pause_ms)), "{merges_ms}");
+            let until = pacer.charge(Account::Merges, None, ms(100), None).unwrap();
+            let is_paid_up = merges_ms == 0;
+            assert!(
+                !is_paid_up || pacer.left(None, until) == Some(ms(200)),
+                "merges get all of it"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn catch_up_gets_a_quarter_of_a_busy_node_and_only_in_a_named_group() {
+        for (other_ms, group, pause_ms) in [(1_000, 7, 400), (300, 7, 200), (1_000, 8, 0)] {
+            let (pacer, clock) = (Pacer::default(), Clock::simulated(1_000, 0));
+            update(&pacer, &clock, 0);
+            advance(ms(1_000)).await;
+            update(&pacer, &clock, other_ms);
+            let began = clock.boot();
+            pacer.pay_for_catch_up(GroupId(group), ms(100), began).await;
+            assert_eq!(clock.boot().since(began), ms(pause_ms), "{other_ms} ms, group {group}");
         }
     }
 

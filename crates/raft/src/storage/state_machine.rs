@@ -11,6 +11,7 @@
 //! - Before a replica applies a version upgrade or installs an upgraded snapshot, the log is marked so that older
 //!   releases refuse to open the data directory (W8).
 
+mod catch_up;
 mod install;
 mod seal;
 mod split;
@@ -30,9 +31,11 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
+use self::catch_up::CatchUp;
 use crate::entry::{Decoded, EntryBody};
 use crate::machine::{ApplyContext, Machine};
 use crate::replica::{AppliedAt, ReplicaState};
+use crate::snapshot::pacer::thread_cpu_time;
 use crate::snapshot::store::SnapshotStore;
 use crate::snapshot::{Builder, SnapshotContent, SnapshotView};
 use crate::storage::children::Children;
@@ -122,6 +125,7 @@ pub(crate) struct StateMachine {
     pub(crate) newest: u16,
     /// The newest snapshot view, reused as long as another task still holds it.
     view: Weak<SnapshotView>,
+    catch_up: CatchUp,
 }
 
 impl StateMachine {
@@ -159,6 +163,7 @@ impl StateMachine {
             max_backlog_bytes: usize::MAX,
             newest: Capabilities::OWN.machine_version,
             view: Weak::new(),
+            catch_up: CatchUp::default(),
         })
     }
 
@@ -270,9 +275,17 @@ impl StateMachine {
         let last = self.replica.progress.applied();
         let is_expiring = last.next_expiry_ms.is_some_and(|due_ms| due_ms <= last.group_time_ms);
         let long_work = self.long_work.clone().filter(|_| is_expiring || opened.is_long());
+        let apply = || {
+            let cpu_before = self.catch_up.run.map(|_| thread_cpu_time());
+            let reply = self.apply_one(id, opened, needs_replies);
+            if let (Some((_, cpu)), Some(before)) = (&mut self.catch_up.run, cpu_before) {
+                *cpu += thread_cpu_time().saturating_sub(before);
+            }
+            reply
+        };
         match long_work {
-            Some(long_work) => long_work.run(|| self.apply_one(id, opened, needs_replies)).await,
-            None => self.apply_one(id, opened, needs_replies),
+            Some(long_work) => long_work.run(apply).await,
+            None => apply(),
         }
     }
 
@@ -371,12 +384,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             tokio::time::sleep(pause).await;
         }
         let mut bytes_since_yield = 0;
+        self.begin_run();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             // Nothing else here waits, so a backlog of small entries would starve the heartbeats on this thread.
             if bytes_since_yield >= LONG_BYTES {
                 bytes_since_yield = 0;
-                tokio::task::yield_now().await;
+                self.yield_after_run().await;
             }
             self.replica.progress.begun_index.store(entry.log_id().index, Ordering::Relaxed);
             self.make_room().await?;
