@@ -1,6 +1,6 @@
 //! Compares this node's speed with that of the peers that share a group with it, from the reports in their pings. Pure.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -57,6 +57,7 @@ pub struct Speeds {
     last_means_us: (u64, u64),
     pending_s: u64,
     recent: VecDeque<Speed>,
+    left_out: BTreeSet<NodeId>,
 }
 
 impl Speeds {
@@ -77,6 +78,11 @@ impl Speeds {
         self.reports
             .get(&node)
             .is_some_and(|it| it.report.delay_us.max(it.report.lookup_us) >= MIN_SLOW_US)
+    }
+
+    /// Leaves these peers out of the comparison, until the next call.
+    pub fn leave_out(&mut self, peers: BTreeSet<NodeId>) {
+        self.left_out = peers;
     }
 
     /// Records the mean time of the last second's lookups, and the age of the oldest pending one.
@@ -131,8 +137,12 @@ impl Speeds {
     /// Of two middle values, the one that favours this node counts. A slow peer sees delays everywhere, so it takes a
     /// majority of the peers to blame this node.
     fn compare(&self, now: BootTime) -> Option<Speed> {
-        let valid: Vec<_> =
-            self.reports.values().filter(|it| now.since(it.at) <= VALID_FOR).collect();
+        let mut valid = Vec::new();
+        for (peer, received) in &self.reports {
+            if now.since(received.at) <= VALID_FOR && !self.left_out.contains(peer) {
+                valid.push(received);
+            }
+        }
         let lower = valid.len().checked_sub(1)? / 2;
         let upper = valid.len() / 2;
         let nth = |place: usize, figure: fn(&Received) -> u64| {
@@ -174,6 +184,18 @@ mod tests {
         assert_eq!(speeds.recent[0].reply_delay, Compared { own_us: 5, peer_us: 900 });
         assert_eq!(speeds.recent[0].lookup, Compared { own_us: 70, peer_us: 0 });
         assert_eq!(speeds.recent[1], Speed::default());
+    }
+
+    #[test]
+    fn idle_peers_that_are_left_out_do_not_make_a_busy_node_look_slow() {
+        let mut speeds = Speeds::default();
+        for (node, delay_us) in [(2, 140_000), (3, 150_000), (4, 900), (5, 900), (6, 900)] {
+            let report = v1::SpeedReport { delay_us, ..Default::default() };
+            speeds.record_ping(NodeId(node), Some(report), BootTime(0));
+        }
+        assert_eq!(speeds.skip_second(BootTime(0)).reply_delay.peer_us, 900);
+        speeds.leave_out([4, 5, 6].map(NodeId).into());
+        assert_eq!(speeds.skip_second(BootTime(0)).reply_delay.peer_us, 150_000);
     }
 
     #[test]

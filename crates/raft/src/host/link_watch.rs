@@ -82,7 +82,10 @@ impl LinkWatch {
         let is_caught_up =
             !groups.is_empty() && groups.iter().all(|group| group.replica.progress.is_caught_up());
         let is_leader = groups.iter().any(|group| group.is_leader());
+        let learners = only_learners(groups);
         let speeds = &mut self.links.connectivity().speeds;
+        // A node that is joining is nearly idle, and cannot take over any leadership from a busy one.
+        speeds.leave_out(learners);
         speeds.record_lookups(lookups.mean_us, lookups.pending_s);
         if is_caught_up || is_leader || !speeds.recent().is_empty() {
             speeds.end_second(self.env.clock.boot());
@@ -173,4 +176,17 @@ impl LinkWatch {
             }
         }
     }
+}
+
+/// The nodes that have a learner in one of `groups`, and a voter in none.
+fn only_learners(groups: &[Arc<Group>]) -> BTreeSet<NodeId> {
+    let (mut learners, mut voters) = (BTreeSet::new(), BTreeSet::new());
+    for member in groups.iter().flat_map(|group| group.membership().members) {
+        if member.voter {
+            voters.insert(member.node);
+        } else {
+            learners.insert(member.node);
+        }
+    }
+    &learners - &voters
 }
