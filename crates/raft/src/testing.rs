@@ -16,7 +16,7 @@ mod lease;
 mod membership;
 mod merge;
 mod split;
-mod storage;
+pub(crate) mod storage;
 mod support;
 mod time_entries;
 mod transport;

@@ -6,7 +6,7 @@ mod engine_ahead;
 mod full_disks;
 mod hung_disks;
 mod lost_tail;
-mod openraft_suite;
+pub(crate) mod openraft_suite;
 mod panics;
 mod purge;
 mod rebuild;

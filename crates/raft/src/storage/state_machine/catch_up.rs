@@ -24,10 +24,12 @@ impl StateMachine {
     /// Begins a run of entries, which [`Self::yield_after_run`] pays for.
     pub(super) fn begin_run(&mut self) {
         self.catch_up.run = None;
-        if self.state.membership.voter_ids().any(|voter| voter == self.replica.me.0) {
+        let Some(now) = self.store.pacer.now() else { return };
+        // The log's membership counts, because a learner is promoted once it has the entries, not once it applies them.
+        let (members, me) = (&self.replica.members, self.replica.me);
+        if members.node_of(me).is_some() && !members.is_learner(me) {
             return;
         }
-        let Some(now) = self.store.pacer.now() else { return };
         if self.catch_up.first_pause.is_none_or(|first| now.since(first) < MAX_PACED_TIME) {
             self.catch_up.run = Some((now, Duration::ZERO));
         }
@@ -38,8 +40,40 @@ impl StateMachine {
         tokio::task::yield_now().await;
         if let Some((began, cpu)) = self.catch_up.run {
             self.catch_up.first_pause.get_or_insert(began);
-            self.store.pacer.pay_for_catch_up(self.replica.group, cpu, began).await;
+            tokio::select! {
+                biased;
+                () = self.store.pacer.pay_for_catch_up(self.replica.group, cpu, began) => {}
+                () = self.replica.health.until_ended() => {}
+            }
         }
         self.begin_run();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::{NodeId, ReplicaId};
+
+    use super::*;
+    use crate::CpuUse;
+    use crate::testing::storage::openraft_suite::Stores;
+
+    #[tokio::test(start_paused = true)]
+    async fn replica_is_paced_until_its_promotion_is_in_the_log() {
+        let stores = Stores::new();
+        let (_log, mut machine) = stores.store().await;
+        let (me, other) = (machine.replica.me, ReplicaId(9));
+        let cpu = CpuUse { used: Duration::ZERO, millicores: 1_000 };
+        machine.store.pacer.update(&machine.replica.clock, [machine.replica.group].into(), cpu);
+        for (members, learners, is_paced) in [
+            (vec![other], vec![], true),
+            (vec![other, me], vec![me], true),
+            (vec![other, me], vec![], false),
+        ] {
+            let members = members.into_iter().map(|replica| (replica, NodeId(1))).collect();
+            machine.replica.members.set(members, learners.into_iter().collect());
+            machine.begin_run();
+            assert_eq!(machine.catch_up.run.is_some(), is_paced);
+        }
     }
 }
