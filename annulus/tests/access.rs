@@ -134,7 +134,7 @@ async fn writers_belong_to_their_creator(editor: &Stub, other: &Stub) {
     let (header, token) = (None, token_of(KEY.as_bytes()).0);
     let open = v1::OpenWriterRequest { header: None, token };
     let writer = editor.kv::<v1::OpenWriterReply>("OpenWriter", open).await.unwrap().writer;
-    let op = Some(v1::OpId { writer, seq: 1, lowest_unacked: 1, attempt: 1 });
+    let op = Some(v1::OpId { writer, seq: 1, lowest_unacked: 1, attempt: 1, ..Default::default() });
     for node_writer in [false, true] {
         let stolen = v1::RequestHeader { op, node_writer, ..Default::default() };
         assert_forbidden(other.kv::<()>("Put", put("{app}other/k", stolen)).await);

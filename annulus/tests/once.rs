@@ -27,16 +27,15 @@ const FILLER: &str = "{op}:filler";
 const FILLINGS: (usize, usize) = (200, 10_000);
 /// Leadership may return to the preferred leader at any time, so the leader is looked up at most this many times.
 const MAX_LEADER_LOOKUPS: usize = 50;
-/// The amount that the first `incr` adds.
+/// The amount that each id adds.
 const DELTA: i64 = 5;
 
 async fn kv(cluster: &Cluster, node: u16) -> KvClient<Channel> {
     KvClient::new(channel(&cluster.endpoint(node)).await)
 }
 
-/// Builds an `incr` request with the first operation id of `writer` (a client session).
-fn incr(writer: u64, attempt: u32, delta: i64) -> v1::IncrRequest {
-    let op = v1::OpId { writer, seq: 1, lowest_unacked: 0, attempt };
+fn incr(id: v1::OpId, attempt: u32, delta: i64) -> v1::IncrRequest {
+    let op = v1::OpId { attempt, ..id };
     let header = v1::RequestHeader { op: Some(op), table_version: 1, ..Default::default() };
     v1::IncrRequest { header: Some(header), key: KEY.into(), delta, min: None, max: None }
 }
@@ -70,15 +69,41 @@ async fn at_leader(cluster: &Cluster, request: v1::IncrRequest) -> (u16, Result<
     panic!("the key's group has no stable leader");
 }
 
-/// Checks that the shard still deduplicates the first operation id of `writer`. Returns the node that replied.
-async fn assert_remembered(cluster: &Cluster, writer: u64, attempt: u32, first: Added) -> u16 {
-    let (_, other) = at_leader(cluster, incr(writer, attempt, DELTA + 1)).await;
-    let refused = other.unwrap_err();
-    assert_eq!(refused.kind, ErrorKind::OpIdReused);
-    assert_eq!(refused.may_have_applied, MayHaveApplied::No);
-    let (node, again) = at_leader(cluster, incr(writer, attempt + 1, DELTA)).await;
-    assert_eq!(again.unwrap(), first);
+/// Checks that the shard still deduplicates each id. Returns the node that replied.
+async fn assert_remembered(cluster: &Cluster, applied: &[(v1::OpId, Added)], attempt: u32) -> u16 {
+    let mut node = 0;
+    for (id, first) in applied {
+        let (_, other) = at_leader(cluster, incr(*id, attempt, DELTA + 1)).await;
+        let refused = other.unwrap_err();
+        assert_eq!(refused.kind, ErrorKind::OpIdReused);
+        assert_eq!(refused.may_have_applied, MayHaveApplied::No);
+        let (leader, again) = at_leader(cluster, incr(*id, attempt + 1, DELTA)).await;
+        assert_eq!(again.unwrap(), *first);
+        node = leader;
+    }
     node
+}
+
+/// Sends a transaction across shards to all nodes at once, as a stub with one request id.
+async fn transfer_happens_once(cluster: &Cluster) {
+    let item = |(key, delta): (&'static str, i64)| v1::TxnItem {
+        key: key.into(),
+        kind: v1::TxnKind::Incr.into(),
+        delta,
+        ..Default::default()
+    };
+    let header = v1::RequestHeader { op: Some(v1::OpId::of_request_id(8)), ..Default::default() };
+    let items = [("alice", -1), ("bob", 1)].map(item).into();
+    let txn = v1::TxnRequest { header: Some(header), items, ..Default::default() };
+    let send = async |node| {
+        let mut request = tonic::Request::new(txn.clone());
+        request.set_timeout(TIMEOUT);
+        assert!(kv(cluster, node).await.txn(request).await.unwrap().into_inner().committed);
+    };
+    futures_util::future::join_all(cluster.nodes().map(send)).await;
+    let client = cluster.client().await.unwrap();
+    let found = client.get("bob").deadline(TIMEOUT).await.unwrap();
+    assert_eq!(found.value.as_deref(), Some(b"1".as_slice()));
 }
 
 async fn is_up(client: &Client, node: u16) -> bool {
@@ -131,14 +156,19 @@ async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
     let mut opener = kv(&cluster, leader(&cluster).await).await;
     let writer = opener.open_writer(opening).await.unwrap().into_inner().writer;
 
-    let (first_leader, first) = at_leader(&cluster, incr(writer, 0, DELTA)).await;
-    let first = first.unwrap();
-    assert_eq!((first.0, first.1), (v1::IncrResult::Done, DELTA));
-    assert_remembered(&cluster, writer, 1, first).await;
+    let mut applied = Vec::new();
+    let ids = [v1::OpId { writer, seq: 1, ..Default::default() }, v1::OpId::of_request_id(7)];
+    for (id, sum) in ids.into_iter().zip([DELTA, 2 * DELTA]) {
+        let first = at_leader(&cluster, incr(id, 0, DELTA)).await.1.unwrap();
+        assert_eq!((first.0, first.1), (v1::IncrResult::Done, sum));
+        applied.push((id, first));
+    }
+    Box::pin(transfer_happens_once(&cluster)).await;
+    let first_leader = assert_remembered(&cluster, &applied, 1).await;
 
     // The stored result is replicated, so it survives a leader change.
     cluster.kill(first_leader).unwrap();
-    let next = assert_remembered(&cluster, writer, 3, first).await;
+    let next = assert_remembered(&cluster, &applied, 3).await;
     assert_ne!(next, first_leader);
 
     // The stored result survives a restart of all nodes.
@@ -149,7 +179,7 @@ async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
         cluster.start_node(node).unwrap();
     }
     cluster.wait_ready().await.unwrap();
-    assert_remembered(&cluster, writer, 5, first).await;
+    assert_remembered(&cluster, &applied, 5).await;
 
     // The stored result is part of the snapshot that a new replica receives.
     let client = cluster.client().await.unwrap();
@@ -157,8 +187,8 @@ async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
         client.put(FILLER, vec![b'x'; FILLINGS.1]).deadline(TIMEOUT).await.unwrap();
     }
     let new_leader = Box::pin(lead_from_new_replica(&mut cluster)).await;
-    assert_eq!(assert_remembered(&cluster, writer, 7, first).await, new_leader);
+    assert_eq!(assert_remembered(&cluster, &applied, 7).await, new_leader);
 
     let found = client.get(KEY).deadline(TIMEOUT).await.unwrap();
-    assert_eq!(found.value.as_deref(), Some(b"5".as_slice()));
+    assert_eq!(found.value.as_deref(), Some(b"10".as_slice()));
 }

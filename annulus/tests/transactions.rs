@@ -236,7 +236,13 @@ async fn stock_stubs_commit_once_at_any_node(cluster: &Cluster) {
     let writer = opened.await.unwrap().into_inner().writer;
     for node in cluster.nodes() {
         let mut kv = KvClient::new(channel(&cluster.endpoint(node)).await);
-        let op = Some(v1::OpId { writer, seq: 1, lowest_unacked: 1, attempt: u32::from(node) - 1 });
+        let op = Some(v1::OpId {
+            writer,
+            seq: 1,
+            lowest_unacked: 1,
+            attempt: u32::from(node) - 1,
+            ..Default::default()
+        });
         let once = kv.txn(transfer(op, incr("to", 1))).await.unwrap().into_inner();
         assert_eq!(once.results.iter().map(v1::TxnResult::value).collect::<Vec<_>>(), [-1, 1]);
         assert_eq!((once.committed, once.receipts.len()), (true, 2));

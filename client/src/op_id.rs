@@ -25,7 +25,7 @@ pub struct OpIdText {
     pub cluster: ClusterId,
     /// The shard in which the writer (client session) was opened.
     pub shard: ShardId,
-    /// The writer's id, which is the revision at which it was opened.
+    /// The writer's id, which its shard has issued.
     pub writer: Revision,
     /// The mutation's sequence number within the writer.
     pub seq: u64,

@@ -32,6 +32,8 @@ use bytes::Bytes;
 
 pub use error::{MAX_DETAIL_BYTES, error_of, standard_status_of, standard_status_with, status_of};
 pub use items::{Item, Items};
+#[doc(hidden)]
+pub use op::AnyOpId;
 pub use op::{IncrResult, OpId, OpState, incr_result_of, number_of, op_of, op_state_of, writer_of};
 pub use range::range_of;
 pub use receipt::{mode_of, role_of, served_by_of};
@@ -152,11 +154,12 @@ pub fn header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
 /// Validates the header of a mutation, and its operation id if it has one.
 ///
 /// # Errors
-/// As [`shared_header_of`] and [`op_for`].
+/// As [`shared_header_of`] and [`op_for`], and for a request id.
 pub fn mutation_of(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<OpId>), Error> {
     let header = shared_header_of(wire)?;
-    let op = op_for(Effect::Mutation, &header, wire.and_then(|wire| wire.op.as_ref()))?;
-    Ok((header, op))
+    let op = wire.and_then(|wire| wire.op.as_ref());
+    op_for(Effect::Mutation, &header, op)?;
+    Ok((header, op.map(op_of).transpose()?))
 }
 
 /// Validates the operation id of one call, and checks that the header is allowed for this kind of call.
@@ -169,8 +172,8 @@ pub fn op_for(
     effect: Effect,
     header: &Header,
     op: Option<&v1::OpId>,
-) -> Result<Option<OpId>, Error> {
-    let op = op.map(op_of).transpose()?;
+) -> Result<Option<AnyOpId>, Error> {
+    let op = op.map(op::any_op_of).transpose()?;
     match effect {
         Effect::Mutation if header.session.is_some() => {
             Err(Error::bad_request(TOKEN_FIELD, "is only allowed on reads, not on mutations"))

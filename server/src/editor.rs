@@ -29,7 +29,7 @@ use crate::removals::Removals;
 use crate::stored::{LeaseKey, ShardHead, Value};
 use crate::usage::UsageTable;
 use crate::weaken::{Weaken, Weakened};
-use crate::writers::Writers;
+use crate::writers::{WriterIds, Writers};
 
 /// The length of the user's key within an engine key.
 fn key_bytes(row_key: &Bytes) -> u64 {
@@ -40,6 +40,7 @@ fn key_bytes(row_key: &Bytes) -> u64 {
 pub(crate) struct ShardEditor<'a> {
     pub(crate) head: &'a mut ShardHead,
     pub(crate) writers: &'a mut Writers,
+    pub(crate) writer_ids: &'a mut WriterIds,
     pub(crate) deadlines: &'a mut ExpiryIndex,
     pub(crate) history: &'a mut History,
     pub(crate) leases: &'a mut LeaseTable,

@@ -55,6 +55,7 @@ use self::trace::TraceParent;
 #[cfg(feature = "otel")]
 pub use self::trace::export_traces;
 pub use self::transactions::resolve_transactions;
+pub use self::unary::SingleAttempt;
 pub use crate::forwarding::{CountValues, Forward, Updates};
 use crate::intake::Messages;
 pub use crate::serving::{Serving, ServingCell};

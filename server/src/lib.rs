@@ -5,7 +5,7 @@
 //! - [`shards`] is the replicated state machine. It owns the shards of all groups on this node.
 //! - [`operation`] defines the operations in the log, and [`outcome`] their results.
 //! - [`stored`] defines the rows in the engine.
-//! - [`writers`] deduplicates retried mutations.
+//! - [`writers`] and [`request_ids`] deduplicate retried mutations.
 //! - [`history`] records changes for watches.
 //! - [`usage`] counts the keys and bytes under the prefixes of quotas.
 //! - [`lease_table`] is the replicated state of leases, and [`leases`] times them on the leader.
@@ -25,6 +25,7 @@ pub mod leases;
 pub mod operation;
 pub mod outcome;
 pub mod quotas;
+pub mod request_ids;
 pub mod routes;
 pub mod shards;
 pub mod stored;

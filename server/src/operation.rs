@@ -5,8 +5,8 @@
 //! - `validate`, which checks the request and says what the node must do for it and how to build the reply;
 //! - for a call that goes through the log, an `Operation` with its encoding and its effect on the shard.
 //!
-//! A caller's operation can have wrappers. From the outside in, they are [`Owned`], [`Identified`], [`Decide`],
-//! [`Fenced`] and [`Leased`].
+//! A caller's operation can have wrappers. From the outside in, they are [`Owned`], [`Identified`] or
+//! [`Requested`], [`Decide`], [`Fenced`] and [`Leased`].
 //!
 //! An encoded operation starts with a kind byte, and each module documents the rest. Integers are big-endian.
 //!
@@ -49,6 +49,7 @@ mod plan;
 mod purge;
 mod purge_lease;
 mod put;
+mod requested;
 mod revoke_lease;
 pub(crate) mod scan_slices;
 mod subscribe;
@@ -78,6 +79,13 @@ use crate::writers::OpId;
 
 /// Upper bound on the encoded size of an operation without its [`Operation::payload_bytes`].
 const MAX_FIXED_BYTES: usize = 40;
+
+/// What makes a mutation take effect once (W3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Identity {
+    Writer(OpId),
+    Request { id: u128, is_replay_only: bool },
+}
 
 /// The part of a shard that an operation applies to.
 pub(crate) enum Scope<'a> {
@@ -180,7 +188,7 @@ macro_rules! operations {
     };
 }
 
-// Kind bytes 1 to 34 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
+// Kind bytes 1 to 35 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
@@ -194,6 +202,7 @@ operations! {
     op_status::OpStatus: KIND,
     create::Create: KIND,
     identified::Identified: KIND,
+    requested::Requested: KIND,
     owned::Owned: KIND,
     fenced::Fenced: KIND,
     leased::Leased: KIND,
@@ -228,11 +237,11 @@ impl Op {
     /// state machine version that the result needs.
     pub(crate) fn encode_for(
         &self,
-        id: Option<OpId>,
+        id: Option<Identity>,
         token: Token,
         owner: Option<Owner>,
     ) -> (Bytes, u16) {
-        // The user matters only for writers and leases.
+        // The user matters only for ids and leases.
         let owner = owner.filter(|_| id.is_some() || !self.is_mutation());
         let header_bytes =
             owner.map_or(0, |_| owned::HEADER_BYTES) + id.map_or(0, |_| identified::HEADER_BYTES);
@@ -242,8 +251,15 @@ impl Op {
             Owned { owner, body: Bytes::new() }.encode(&mut out);
             version = version.max(Owned::MIN_VERSION);
         }
-        if let Some(id) = id {
-            Identified { id, token, body: Bytes::new() }.encode(&mut out);
+        match id {
+            Some(Identity::Writer(id)) => {
+                Identified { id, token, body: Bytes::new() }.encode(&mut out)
+            }
+            Some(Identity::Request { id, is_replay_only }) => {
+                Requested { id, is_replay_only, token, body: Bytes::new() }.encode(&mut out);
+                version = version.max(Requested::MIN_VERSION);
+            }
+            None => {}
         }
         self.encode_into(&mut out);
         (out.freeze(), version)

@@ -1,5 +1,5 @@
-//! The outcome of an operation. It is returned to the proposer and, for a mutation with an operation id, stored in the
-//! writer table (W3). Pure.
+//! The outcome of an operation. It is returned to the proposer and, for a mutation with an operation id, stored with
+//! that id (W3). Pure.
 //!
 //! ```text
 //! outcome     0 u8: done | version u64 | point
@@ -25,6 +25,7 @@
 //!             20 u8: the transaction has committed, but is not finished
 //!             21 u8: the intents are at their limit
 //!             22 u8: the key has a lease
+//!             23 u8: the request ids are at their limit
 //! point       revision u64 | epoch u64 | shard time ms u64
 //! status      0 u8: applied | version u64 | revision u64 | has number u8 | number i64
 //!             1 u8: the condition failed
@@ -99,7 +100,7 @@ pub enum Outcome {
     /// The operation took effect, or had nothing to change.
     Done {
         /// The key's new version, or 0 if it does not exist. For a batch, the version of every key that it set. For
-        /// `OpenWriter` it is 0, and `revision` is the writer's id.
+        /// `OpenWriter` it is the writer's id, or 0 before state machine version 7, where `revision` is that id.
         version: Revision,
         /// The shard's revision after the operation.
         revision: Revision,
@@ -163,6 +164,8 @@ pub enum Outcome {
     IntentsFull,
     /// The key's lease decides when it ends, so it cannot have a TTL.
     HasLease,
+    /// The shard cannot store more request ids in this period.
+    RequestIdsFull,
 }
 
 const DONE: u8 = 0;
@@ -188,6 +191,7 @@ const CONFLICT: u8 = 19;
 const UNFINISHED: u8 = 20;
 const INTENTS_FULL: u8 = 21;
 const HAS_LEASE: u8 = 22;
+const REQUEST_IDS_FULL: u8 = 23;
 
 const POINT_BYTES: usize = 24;
 
@@ -282,6 +286,7 @@ impl Outcome {
             | Self::Blocked { .. }
             | Self::Unfinished
             | Self::IntentsFull
+            | Self::RequestIdsFull
             | Self::HasLease => None,
         }
     }
@@ -311,6 +316,7 @@ impl Outcome {
             | Self::LeasesFull
             | Self::Unfinished
             | Self::IntentsFull
+            | Self::RequestIdsFull
             | Self::HasLease => 0,
             Self::Blocked { .. } => 5,
             Self::Transacted { report, .. } => {
@@ -350,6 +356,7 @@ impl Outcome {
             Self::Unfinished => out.put_u8(UNFINISHED),
             Self::IntentsFull => out.put_u8(INTENTS_FULL),
             Self::HasLease => out.put_u8(HAS_LEASE),
+            Self::RequestIdsFull => out.put_u8(REQUEST_IDS_FULL),
             Self::Transacted { ref report, at } => {
                 out.put_u8(TRANSACTED);
                 at.encode_into(out);
@@ -411,6 +418,7 @@ impl Outcome {
             UNFINISHED => Self::Unfinished,
             INTENTS_FULL => Self::IntentsFull,
             HAS_LEASE => Self::HasLease,
+            REQUEST_IDS_FULL => Self::RequestIdsFull,
             TRANSACTED => Self::Transacted {
                 at: Point::take(&mut bytes)?,
                 report: Arc::new(Report::decode_length_delimited(&mut bytes)?),

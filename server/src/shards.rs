@@ -1,12 +1,12 @@
 //! The shards of this node: the replicated state machine that changes them, and local reads (`read`).
 //!
 //! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
-//! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches. `records` stores shard
-//! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
-//! `hints` lets the leader look that up for all replicas. `live` lets watches and leases follow a shard. `snapshot`
-//! exports and imports shards, `split` gives them to another group, `merge` keeps them for the child of a merge, `gc`
-//! deletes unreferenced data, `damage` sets corrupt replicas aside, `prefix_keys` counts keys for quotas, and `requests`
-//! counts the load.
+//! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches, and `dedup` recognises
+//! repeats. `records` stores shard metadata in the engine, `head_cache` caches it for readers, and `key_cache`
+//! caches the metadata of keys for writes. `hints` lets the leader look that up for all replicas. `live` lets watches
+//! and leases follow a shard. `snapshot` exports and imports shards, `split` gives them to another group, `merge` keeps
+//! them for the child of a merge, `gc` deletes unreferenced data, `damage` sets corrupt replicas aside, `prefix_keys`
+//! counts keys for quotas, and `requests` counts the load.
 //!
 //! # Invariants
 //!
@@ -26,6 +26,7 @@
 mod agenda;
 mod apply;
 pub mod damage;
+mod dedup;
 mod gc;
 mod head_cache;
 mod hints;

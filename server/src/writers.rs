@@ -9,8 +9,8 @@
 //! # Writers
 //!
 //! Outcomes cannot be stored forever, and a forgotten mutation must not be mistaken for a new one. A client therefore
-//! first opens a *writer*. This is a separate operation that takes a revision, and that revision is the writer's unique
-//! id. Mutations from unknown writers are rejected, so it is always safe to drop a whole writer: none of its mutations
+//! first opens a *writer*. This is a separate operation that takes a revision, and gives the writer a unique id
+//! (`ids`). Mutations from unknown writers are rejected, so it is always safe to drop a whole writer: none of its mutations
 //! in flight can be applied afterwards. If the reply to an open is lost, only an idle writer remains. The first
 //! mutation cannot open the writer implicitly, because its own retry would have no id.
 //!
@@ -59,6 +59,7 @@
 //! - A writer has at most [`WRITER_WINDOW`] outcomes and as many blocked numbers.
 //! - Each writer is one row, which an entry writes at most once.
 
+mod ids;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +70,7 @@ use annulus_types::limits::{
 use annulus_types::{Owner, Revision};
 use bytes::Bytes;
 
+pub(crate) use self::ids::WriterIds;
 use self::writer::{Slot, Writer};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::may_use;
@@ -77,7 +79,7 @@ use crate::weaken::{Weaken, Weakened};
 /// Identifies a mutation within its shard (W3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId {
-    /// The id of the writer (client session), which is the revision at which it was opened.
+    /// The id of the writer (client session).
     pub writer: Revision,
     /// The mutation's sequence number within the writer, starting at 1.
     pub seq: u64,
@@ -172,7 +174,7 @@ impl Writers {
         self.count() >= SHARD_WRITERS || self.result_bytes >= SHARD_RESULT_BYTES
     }
 
-    /// Opens a writer, whose `id` must be a new revision. The caller checks the limits.
+    /// Opens a writer, whose `id` must be new. The caller checks the limits.
     pub fn open(&mut self, id: Revision, now_ms: u64, owner: Option<Owner>) {
         let old = self.writers.insert(id, Writer::new(owner, now_ms));
         assert!(old.is_none(), "writer {id} was opened twice");

@@ -86,7 +86,7 @@ async fn applied(cluster: &Cluster, client: &Client, key: &str) -> OpIdText {
     let mut kv = KvClient::new(annulus_peers::channel(&env, &at).await.unwrap());
     let opening = v1::OpenWriterRequest { header: None, token: token.0 };
     let writer = kv.open_writer(opening).await.unwrap().into_inner().writer;
-    let op = v1::OpId { writer, seq: 1, lowest_unacked: 0, attempt: 0 };
+    let op = v1::OpId { writer, seq: 1, ..Default::default() };
     let header = Some(v1::RequestHeader { op: Some(op), ..Default::default() });
     let incr =
         v1::IncrRequest { header, key: key.to_owned().into(), delta: 1, ..Default::default() };

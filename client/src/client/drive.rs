@@ -399,12 +399,14 @@ impl Inner {
 /// cluster cannot have the call's state machine version while that node serves it.
 ///
 /// Such a node also rejects a fence with another tag. A malformed fence is reported for `fence.key` or `fence.token`.
-/// It rejects range guards and transactions without changes too.
+/// It rejects range guards and transactions without changes too, and takes a request id for an invalid writer.
 fn refuse_if_too_old(failure: Failure, call: &Prepared<'_, impl Call>) -> Failure {
     let lacks_call = failure.is_unimplemented() && call.message.spec().min_machine_version > 1;
     let lacks_feature = match &failure {
         Failure::Reported(Error { kind: ErrorKind::BadRequest { field, .. }, .. }) => {
             (field == "fence" && call.call.fence().is_some())
+                || (field == "op.writer"
+                    && call.call.op().is_some_and(|op| op.request_id().is_some()))
                 || crate::calls::needs_newer_node(&call.message, field)
         }
         _ => false,

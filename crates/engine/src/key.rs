@@ -3,7 +3,7 @@
 //! ```text
 //! data     0x01 | prefix u64 | namespace u32 | micro-slice u16 | key
 //! deadline 0x01 | prefix u64 | 0xffffffff | shard time ms u64 | namespace u32 | micro-slice u16 | key
-//! table    0x01 | prefix u64 | 0xfffffff7 to 0xfffffffe | rest      see `Table`
+//! table    0x01 | prefix u64 | 0xfffffff5 to 0xfffffffe | rest      see `Table`
 //! record   0x02 | group u64 | shard u64 | part u8 [| rest]     part 0 is the head
 //! group    0x03 | group u64 | part u8 [| rest]                 applied id, membership, group time
 //! node     0x04 | name                                         node metadata, such as the next prefix
@@ -32,10 +32,12 @@ pub const PREFIX_BYTES: usize = 9;
 /// Length of the part of an expiry index key before the namespace of the key that expires.
 const DEADLINE_HEADER: usize = 21;
 
-/// The reserved namespaces for a shard's usage, transactions, leases and watch history. The server defines their rows.
+/// The reserved namespaces for a shard's ids, usage, transactions, leases and history. The server defines their rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Table {
+    LastWriter = 0xffff_fff5,
+    RequestIds = 0xffff_fff6,
     Usage = 0xffff_fff7,
     Intents = 0xffff_fff8,
     CommitRecords = 0xffff_fff9,
@@ -82,7 +84,7 @@ pub fn user_key(physical: &[u8]) -> Option<&[u8]> {
 /// Whether `row` belongs to a shard's expiry index or to one of its [tables](Table).
 #[must_use]
 pub fn is_reserved(row: &[u8]) -> bool {
-    let lowest = (Table::Usage as u32).to_be_bytes();
+    let lowest = (Table::LastWriter as u32).to_be_bytes();
     let namespace = row.get(PREFIX_BYTES..TABLE_HEADER);
     row.first() == Some(&DATA) && namespace >= Some(&lowest[..])
 }
@@ -295,7 +297,7 @@ mod tests {
         let row = table_row(Prefix(7), Table::History, b"r");
         assert_eq!(row.as_ref(), b"\x01\0\0\0\0\0\0\0\x07\xff\xff\xff\xfer");
         let key = data(Prefix(7), NamespaceId(0), Token(u32::MAX), b"k");
-        for table in [Table::Usage, Table::LeasedKeys, Table::History] {
+        for table in [Table::LastWriter, Table::LeasedKeys, Table::History] {
             let row = table_row(Prefix(7), table, &[1, 255, 255]);
             assert!(key < row && row < deadlines_range(Prefix(7)).start);
             assert!(is_reserved(&row) && !is_reserved(&key) && user_key(&row).is_none());

@@ -202,7 +202,7 @@ impl fmt::Display for ErrorKind {
             }
             Self::PreconditionFailed { current: None } => f.write_str("the key is absent"),
             Self::Fenced { .. } => f.write_str("the fencing token is not current"),
-            Self::WriterExpired => f.write_str("the writer has expired"),
+            Self::WriterExpired => f.write_str("the writer has expired, or belongs to another shard"),
             Self::OpIdReused => f.write_str("the operation id was already used"),
             Self::HistoryLost => f.write_str("the session token is newer than the shard"),
             Self::Compacted { oldest } => {

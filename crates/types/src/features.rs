@@ -73,3 +73,7 @@ pub const PACKED_HISTORY_VERSION: u16 = 6;
 pub const TRIM_HISTORY_VERSION: u16 = 7;
 /// The manager stores whether it keeps the groups and replicas with which every node can lead its share.
 pub const SPREAD_VERSION: u16 = 7;
+/// Request ids.
+pub const REQUEST_ID_VERSION: u16 = 7;
+/// Writer ids name their shard.
+pub const WRITER_ID_VERSION: u16 = 7;

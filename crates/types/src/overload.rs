@@ -18,12 +18,21 @@ use crate::{Error, ErrorKind};
 const DELAY_STEP_MS: u32 = 20;
 /// The name of the limit on the memory for requests.
 pub const REQUEST_MEMORY: &str = "request_memory";
+/// The name of the limit on a shard's request ids.
+pub const REQUEST_IDS: &str = "request_ids";
 /// Their numbers follow those of [`Limit::ALL`].
-const LATER_LIMITS: &[(&str, &str)] = &[(
-    REQUEST_MEMORY,
-    "requests are at their limit of 1/8 of `memory` for messages above 512 KiB, or 1/8 for smaller ones; keep fewer \
-     calls in flight, finish sending them sooner, or raise `memory`",
-)];
+const LATER_LIMITS: &[(&str, &str)] = &[
+    (
+        REQUEST_MEMORY,
+        "requests are at their limit of 1/8 of `memory` for messages above 512 KiB, or 1/8 for smaller ones; keep \
+         fewer calls in flight, finish sending them sooner, or raise `memory`",
+    ),
+    (
+        REQUEST_IDS,
+        "the shard is at its limit of 64 MiB of request ids in ten minutes; spread the writes over more keys or \
+         tags, combine them, or use a client library",
+    ),
+];
 
 /// A limit that makes a node reject a call as [`ErrorKind::Overloaded`]. It displays with its value and a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

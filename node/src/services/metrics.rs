@@ -338,7 +338,7 @@ impl Samples {
         let help = "Size of the live keys and values of this node's replicas.";
         self.gauge("annulus_live_bytes", help, heads.map(|head| head.bytes).sum())?;
         let history_bytes = shards.iter().map(|shard| store.shards.history_bytes(shard)).sum();
-        let help = "Size of the watch history of this node's replicas.";
+        let help = "Size of the watch history and request ids of this node's replicas.";
         self.gauge("annulus_history_bytes", help, history_bytes)
     }
 

@@ -13,7 +13,7 @@ use crate::v1;
 /// Identifies a mutation within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId {
-    /// The id of the writer (client session), which is the revision at which it was opened.
+    /// The id of the writer (client session).
     pub writer: Revision,
     /// The mutation's sequence number within the writer, starting at 1.
     pub seq: u64,
@@ -31,8 +31,46 @@ impl From<&OpId> for v1::OpId {
             seq: op.seq,
             lowest_unacked: op.lowest_unacked,
             attempt: op.attempt,
+            ..Self::default()
         }
     }
+}
+
+impl v1::OpId {
+    /// Creates the operation id that has only a request id. Since 0 means none, 1 takes its place.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_request_id(id: u128) -> Self {
+        let id = id.max(1);
+        Self { request_id_high: (id >> 64) as u64, request_id_low: id as u64, ..Self::default() }
+    }
+
+    /// The request id, if there is one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn request_id(&self) -> Option<u128> {
+        let id = (u128::from(self.request_id_high) << 64) | u128::from(self.request_id_low);
+        (id != 0).then_some(id)
+    }
+}
+
+/// Either kind of operation id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AnyOpId {
+    /// A writer with a sequence number.
+    Writer(OpId),
+    /// A request id.
+    Request(u128),
+}
+
+pub(super) fn any_op_of(wire: &v1::OpId) -> Result<AnyOpId, ConvertError> {
+    let Some(id) = wire.request_id() else { return op_of(wire).map(AnyOpId::Writer) };
+    if (wire.writer, wire.seq, wire.lowest_unacked) != (0, 0, 0) {
+        let problem =
+            "has a request id, so `writer`, `seq` and `lowest_unacked` must be 0".to_owned();
+        return Err(ConvertError { field: "op", problem });
+    }
+    Ok(AnyOpId::Request(id))
 }
 
 /// Checks that a number is between 1 and 2^53 - 1.

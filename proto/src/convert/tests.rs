@@ -436,10 +436,30 @@ fn operation_ids_round_trip() {
 }
 
 #[test]
+fn request_id_round_trips_and_excludes_a_writer() {
+    let checked = |op| op_for(Effect::Mutation, &Header::default(), Some(&op));
+    for id in [1, 1 << 64, u128::MAX] {
+        let op = round_trip(&v1::OpId::of_request_id(id));
+        assert_eq!(checked(op), Ok(Some(AnyOpId::Request(id))));
+        assert!(checked(v1::OpId { writer: 5, seq: 1, ..op }).is_err());
+        assert!(op_for(Effect::Read, &Header::default(), Some(&op)).is_err());
+    }
+}
+
+#[test]
+fn standard_status_is_readable_with_our_own_files() {
+    let error = Error::refused(ErrorKind::Fenced { current: None });
+    let status = standard_status_of(&error);
+    let read = <v1::ErrorStatus as prost::Message>::decode(status.details()).unwrap();
+    assert_eq!((read.code, &*read.message), (status.code() as i32, status.message()));
+    assert_eq!(read.details[0].value, Some(v1::ErrorDetail::from(&error)));
+}
+
+#[test]
 fn invalid_operation_id_is_rejected() {
     let max = 1 << 53;
     let bad = |writer, seq, lowest_unacked| {
-        rejected_field(op_of(&v1::OpId { writer, seq, lowest_unacked, attempt: 0 }))
+        rejected_field(op_of(&v1::OpId { writer, seq, lowest_unacked, ..Default::default() }))
     };
     assert_eq!(bad(0, 1, 1), "op.writer");
     assert_eq!(bad(max, 1, 1), "op.writer");

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use annulus_auth::{Access, Caller, Requirement};
 use annulus_proto::calls::{CallSpec, KvRequest as _};
-use annulus_proto::convert::{Header, op_for, shared_header_of};
+use annulus_proto::convert::{AnyOpId, Header, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::features::TRANSACTION_VERSION;
+use annulus_types::features::{REQUEST_ID_VERSION, TRANSACTION_VERSION};
 use annulus_types::limits::{DEFAULT_DEADLINE, KEY_BYTES, MAX_DEADLINE};
 use annulus_types::{ClusterId, Error, LeaseId, Owner, ShardId, Token};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use super::access::Restricted;
 use super::audit::Notable;
 use crate::deadline::working_limit;
 use crate::leases::Query;
-use crate::operation::{self, BuildAnswer, Op, Plan, Scan, Work};
+use crate::operation::{self, BuildAnswer, Identity, Op, Plan, Scan, Work};
 use crate::quotas::Quotas;
 use crate::writers::OpId;
 
@@ -88,7 +88,7 @@ pub(super) enum Admitted {
 /// A mutation with several tokens, its operation id, and the owner of that id's writer.
 pub(super) struct Distributed {
     pub(super) plan: Box<Plan>,
-    pub(super) id: Option<OpId>,
+    pub(super) id: Option<Identity>,
     pub(super) owner: Option<Owner>,
     /// How often the client has sent it before.
     pub(super) resends: u8,
@@ -156,7 +156,7 @@ pub(super) fn check(
     context: &Context,
     op: Option<&v1::OpId>,
     request: &impl Restricted,
-) -> Result<Option<OpId>, Error> {
+) -> Result<Option<Identity>, Error> {
     let id = op_for(request.spec().effect, &context.header, op)?;
     request.try_for_each_key(|field, key| {
         if key.is_empty() || key.len() > KEY_BYTES {
@@ -174,7 +174,14 @@ pub(super) fn check(
         }
         caller.throttle(name, 1)?;
     }
-    Ok(id.map(|id| OpId { writer: id.writer, seq: id.seq, lowest_unacked: id.lowest_unacked }))
+    Ok(id.map(|id| match id {
+        AnyOpId::Writer(id) => Identity::Writer(OpId {
+            writer: id.writer,
+            seq: id.seq,
+            lowest_unacked: id.lowest_unacked,
+        }),
+        AnyOpId::Request(id) => Identity::Request { id, is_replay_only: false },
+    }))
 }
 
 /// Runs [`check`] and the operation's own validation for a call that another node will execute.
@@ -229,6 +236,9 @@ pub(super) fn admit(
             };
             let plan = Plan::of(&op, token);
             let (body, version) = match plan {
+                Some(_) if matches!(id, Some(Identity::Request { .. })) => {
+                    (Bytes::new(), REQUEST_ID_VERSION.max(op.min_version()))
+                }
                 Some(_) => (Bytes::new(), TRANSACTION_VERSION.max(op.min_version())),
                 None => op.encode_for(id, token, owner),
             };
@@ -253,10 +263,13 @@ pub(super) fn admit(
     })
 }
 
-/// Moves an operation id outside its own window. The writer table then returns the result of an earlier attempt if it
-/// has one, and otherwise rejects the mutation without an effect (W14).
-fn replay_only(id: OpId) -> OpId {
-    OpId { lowest_unacked: id.seq + 1, ..id }
+/// Makes the shard return the result of an earlier attempt if it has one, and otherwise reject the mutation without an
+/// effect (W14). For that, a writer's operation id is moved outside its own window.
+fn replay_only(id: Identity) -> Identity {
+    match id {
+        Identity::Writer(id) => Identity::Writer(OpId { lowest_unacked: id.seq + 1, ..id }),
+        Identity::Request { id, .. } => Identity::Request { id, is_replay_only: true },
+    }
 }
 
 #[cfg(test)]

@@ -30,7 +30,12 @@ use super::{KvService, budget_of, caller_of};
 use crate::deadline::deadline_of;
 use crate::forwarding::{Forward, should_forward};
 use crate::operation::multi_get;
+use crate::request_ids::across_attempts;
 use crate::serving::Serving;
+
+/// The extension of a request whose error must describe only this attempt, even if it has a request id.
+#[derive(Clone, Copy, Debug)]
+pub struct SingleAttempt;
 
 /// The state of one unary RPC.
 struct Rpc {
@@ -71,6 +76,7 @@ impl KvService {
         &self,
         request: Request<Call>,
     ) -> Result<Response<Answer>, Status> {
+        let is_single_attempt = request.extensions().get::<SingleAttempt>().is_some();
         let (mut rpc, mut call) = self.start(request);
         if let Some(serving) = self.serving.peek() {
             serving.place_lease(&mut call);
@@ -100,7 +106,14 @@ impl KvService {
             }
         };
         // Only the result of a read counts against the memory budget, so a mutation is never rerun for lack of memory.
-        let result = charge.run(rpc.deadline, attempt).await.flatten();
+        let mut result = charge.run(rpc.deadline, attempt).await.flatten();
+        // A proxy may have sent earlier attempts without telling the caller.
+        if !rpc.has_routes
+            && !is_single_attempt
+            && op_of(&call).is_some_and(|op| op.request_id().is_some())
+        {
+            result = result.map_err(across_attempts);
+        }
         rpc.failed_token = result.is_err().then(|| call.token());
         self.finish(&rpc, result, charge)
     }

@@ -10,7 +10,7 @@ use annulus_proto::calls::CallSpec;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
 use annulus_types::{
-    Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId, Token,
+    Error, ErrorKind, Limit, Mode, REQUEST_IDS, Receipt, ReplicaId, Role, ServedBy, ShardId, Token,
 };
 use bytes::Bytes;
 
@@ -21,7 +21,7 @@ use crate::outcome::{Outcome, Point};
 use crate::serving::{Serving, stale_route};
 use crate::transactions::{locked_key, too_many};
 
-/// How long a client should wait before retrying when a shard cannot hold more writers, results or leases.
+/// How long a client should wait before retrying when a shard cannot hold more writers, results, ids or leases.
 const SHARD_FULL_RETRY_MS: u32 = 1_000;
 
 /// A write that is ready to be proposed.
@@ -109,10 +109,13 @@ impl Serving {
     /// Fails if some replicas of the group might not understand an operation of version `required` (W8).
     pub(crate) fn check_version(&self, group: &Group, required: u16) -> Result<(), Error> {
         // Most calls have version 1 and skip the lookup.
-        if required > 1 && group.machine_version() < required {
-            return Err(version_error(required, group.role().0, self.host.cluster_version()));
+        if required <= 1 || group.machine_version() >= required {
+            return Ok(());
         }
-        Ok(())
+        // A new or deposed leader may not have applied the upgrade, and must not say that the call is impossible.
+        let is_current = group.read_grant_now().is_some() && group.machine_version() < required;
+        let role = if is_current { Role::Leader } else { Role::Follower };
+        Err(version_error(required, role, self.host.cluster_version()))
     }
 }
 
@@ -212,6 +215,7 @@ impl PendingWrite {
             Outcome::WritersFull => Error::overloaded(Limit::ShardWriters, SHARD_FULL_RETRY_MS),
             Outcome::WritersActive => Error::overloaded(Limit::ActiveWriters, SHARD_FULL_RETRY_MS),
             Outcome::ResultsFull => Error::overloaded(Limit::StoredResults, SHARD_FULL_RETRY_MS),
+            Outcome::RequestIdsFull => Error::overloaded_at(REQUEST_IDS, SHARD_FULL_RETRY_MS),
             Outcome::LeasesFull => Error::overloaded(Limit::Leases, SHARD_FULL_RETRY_MS),
             Outcome::Blocked { .. } | Outcome::Conflict { .. } => locked_key(),
             Outcome::IntentsFull => too_many(),

@@ -13,7 +13,7 @@ use crate::outcome::{Outcome, Undecodable};
 use crate::writers::OpId;
 
 pub(super) const KIND: u8 = 5;
-/// The encoded size without the mutation.
+/// The encoded size without the mutation. A request id takes less.
 pub(super) const HEADER_BYTES: usize = 29;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -76,8 +76,8 @@ impl Operation for OpStatus {
     }
 
     fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
-        // Writer ids are revisions, so a writer with this id could still be opened, and no status would be final.
-        if self.writer > editor.head.revision {
+        // A writer with this id could still be opened, so no status would be final.
+        if self.writer > editor.writer_ids.highest(editor.head) {
             return Outcome::OutsideWindow;
         }
         if editor.writers.forbids(self.writer, editor.caller) {
@@ -138,6 +138,7 @@ fn status_of(outcome: Outcome) -> MutationStatus {
         | Outcome::WritersFull
         | Outcome::WritersActive
         | Outcome::ResultsFull
+        | Outcome::RequestIdsFull
         | Outcome::Status { .. } => MutationStatus::Failed,
     }
 }

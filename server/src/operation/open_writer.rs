@@ -1,11 +1,11 @@
-//! Opens a writer (client session, W3). This increments the shard's revision, which becomes the writer's id.
+//! Opens a writer (client session, W3). This increments the shard's revision.
 //!
 //! ```text
 //! kind u8 | token u32
 //! ```
 
 use annulus_proto::v1;
-use annulus_types::features::WRITER_EVICTION_VERSION;
+use annulus_types::features::{WRITER_EVICTION_VERSION, WRITER_ID_VERSION};
 use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -23,8 +23,9 @@ pub struct OpenWriter {
 pub(super) fn validate(request: v1::OpenWriterRequest, _: Origin) -> Result<Work, Error> {
     let op = Op::OpenWriter(OpenWriter { token: Token(request.token) });
     Ok(Work::propose::<v1::OpenWriterRequest>(op, None, |outcome, receipt| {
-        let Outcome::Done { revision, .. } = outcome else { return None };
-        Some(v1::OpenWriterReply { receipt, writer: revision.0 })
+        let Outcome::Done { version, revision, .. } = outcome else { return None };
+        let writer = if version == Revision(0) { revision } else { version };
+        Some(v1::OpenWriterReply { receipt, writer: writer.0 })
     }))
 }
 
@@ -52,8 +53,10 @@ impl Operation for OpenWriter {
         if editor.version < WRITER_EVICTION_VERSION && editor.writers.is_full() {
             return Outcome::WritersFull;
         }
-        let id = editor.advance_revision();
-        editor.writers.open(id, editor.shard_time_ms, editor.caller);
-        editor.done(Revision(0))
+        let revision = editor.advance_revision();
+        let issued = (editor.version >= WRITER_ID_VERSION)
+            .then(|| editor.writer_ids.issue(editor.head, editor.batch));
+        editor.writers.open(issued.unwrap_or(revision), editor.shard_time_ms, editor.caller);
+        editor.done(issued.unwrap_or_default())
     }
 }

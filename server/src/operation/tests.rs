@@ -70,6 +70,10 @@ fn pinned_for_locks_and_watches() -> Vec<(Op, &'static [u8])> {
             }),
             b"\x13\0\0\0\0\0\0\0\0\0\0\x01\x02\0\x01k\0\0\0\x09v",
         ),
+        pin(
+            Op::Requested(Requested { id: 7, is_replay_only: true, token, body: put().encode() }),
+            b"\x23\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x07\x01\x01\x02\x03\x04\x01\0\0\0\0\0\x01k\0\0\0\x09v",
+        ),
         pin(Op::Subscribe(Subscribe { token, prefix: key() }), b"\x14\x01\x02\x03\x04\0\x01k"),
         pin(
             Op::Meter(Meter { token, policy: (7, 8), prefixes: vec![key(), value()] }),
@@ -209,7 +213,7 @@ fn truncated_input_and_trailing_bytes_are_rejected() {
         let open_end = match op {
             Op::Put(Put { .. }) | Op::Cas(Cas { .. }) => Some(1),
             Op::Fenced(_) | Op::Leased(_) | Op::Append(_) | Op::Decide(_) => Some(1),
-            Op::Identified(_) | Op::Owned(_) => Some(put().encode().len()),
+            Op::Identified(_) | Op::Requested(_) | Op::Owned(_) => Some(put().encode().len()),
             _ => None,
         };
         for length in 0..bytes.len() - open_end.unwrap_or(0) {
@@ -240,10 +244,15 @@ fn encoding_with_an_operation_id_equals_wrapping_and_then_encoding() {
     let token = Token(0x0102_0304);
     for (op, _) in pinned().into_iter().filter(|(op, _)| op.is_mutation()) {
         let named = Op::Identified(Identified { id: id(), token, body: op.encode() });
-        assert_eq!(op.encode_for(Some(id()), token, None), (named.encode(), op.min_version()));
+        let writer = Some(Identity::Writer(id()));
+        assert_eq!(op.encode_for(writer, token, None), (named.encode(), op.min_version()));
+        let (id, is_replay_only) = (5, true);
+        let requested = Op::Requested(Requested { id, is_replay_only, token, body: op.encode() });
+        let request = Some(Identity::Request { id, is_replay_only });
+        assert_eq!(op.encode_for(request, token, None), (requested.encode(), 7));
         let owned = Op::Owned(Owned { owner: OWNER, body: named.encode() });
         assert_eq!(
-            op.encode_for(Some(id()), token, Some(OWNER)),
+            op.encode_for(writer, token, Some(OWNER)),
             (owned.encode(), op.min_version().max(3))
         );
         assert_eq!(op.encode_for(None, token, Some(OWNER)).0, op.encode(), "no writer is involved");
@@ -368,6 +377,7 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         (Outcome::Unfinished, b"\x14".to_vec()),
         (Outcome::IntentsFull, b"\x15".to_vec()),
         (Outcome::HasLease, b"\x16".to_vec()),
+        (Outcome::RequestIdsFull, b"\x17".to_vec()),
         (
             Outcome::Counted { number: -2, at },
             with_point(b"\x07\xff\xff\xff\xff\xff\xff\xff\xfe", b""),

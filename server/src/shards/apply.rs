@@ -3,14 +3,14 @@
 //! 1. Load the current state of all keys in the entry: from the key cache, then from the leader's hints, then from the
 //!    engine's memory, which also knows most absent keys. Only the rest is read from disk, which moves the runtime's
 //!    other tasks to another thread.
-//! 2. Count keys for the `Meter` operations, while the engine still has the current state. Trim the history, and remove
-//!    expired subscriptions and the leases that have reached their limit.
+//! 2. Count keys for the `Meter` operations, while the engine still has the current state. Trim the history and the
+//!    request ids, and remove expired subscriptions and the leases that have reached their limit.
 //! 3. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
 //!    or twice the number of keys in its operations if that is more. From version 4, an entry with operations has a
 //!    minimum of 32 instead. The rest stay visible until a later entry. An entry without operations does only these
 //!    two steps.
 //! 4. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
-//!    id is first checked against the writer table (W3), and a new writer may first evict an idle one.
+//!    id is first checked against the stored ids (W3), and a new writer may first evict an idle one.
 //! 5. Write the changed record rows and counters in the same batch as the data.
 //!
 //! All of this must be deterministic: order comes from the log or from sorting, and time from the entry. An engine
@@ -27,15 +27,16 @@ use annulus_types::limits::{GROUP_INTENT_BYTES, GROUP_SHARED_WRITERS, PURGE_KEYS
 use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
 
+use super::dedup::MutationId;
 use super::hints::{self, Hint, MissRate};
 use super::load::add_row_keys;
 use super::phantoms::MAX_SCANNED_ROWS_PER_ENTRY;
 use super::prefix_keys::MAX_COUNTING_WORK_PER_ENTRY;
-use super::state::{Entry, MutationId};
+use super::state::Entry;
 use super::{MachineState, ShardMachine, ShardState, records, shard_of};
 use crate::editor::{KeyStates, RowKey, StateSource};
 use crate::history::Allowance;
-use crate::operation::{Create, Identified, Op, Operation as _, Owned};
+use crate::operation::{Create, Identified, Identity, Op, Operation as _, Owned, Requested};
 use crate::outcome::Outcome;
 use crate::writers::RequestHash;
 
@@ -70,12 +71,20 @@ impl DecodedOp {
             }
             decoded => (None, decoded),
         };
+        let with_id = |id, token, body: Bytes| {
+            let own_hash = RequestHash::of(&body);
+            let op = Op::decode(body).ok().filter(Op::is_mutation);
+            let hash = if let Some(Op::Decide(decide)) = &op { decide.hash } else { own_hash };
+            (Some(MutationId { id, token, hash }), op)
+        };
         let (mutation, op) = match decoded {
             Ok(Op::Identified(Identified { id, token, body })) => {
-                let own_hash = RequestHash::of(&body);
-                let op = Op::decode(body).ok().filter(Op::is_mutation);
-                let hash = if let Some(Op::Decide(decide)) = &op { decide.hash } else { own_hash };
-                (Some(MutationId { id, token, hash }), op)
+                with_id(Identity::Writer(id), token, body)
+            }
+            Ok(Op::Requested(Requested { id, is_replay_only, token, body }))
+                if version >= Requested::MIN_VERSION =>
+            {
+                with_id(Identity::Request { id, is_replay_only }, token, body)
             }
             decoded => (None, decoded.ok()),
         };
@@ -128,6 +137,7 @@ impl ShardMachine {
             scanned_rows_left: MAX_SCANNED_ROWS_PER_ENTRY,
             key_states,
             sorted_keys: None,
+            request_rows: BTreeMap::new(),
             batch: &mut *batch,
         };
         let engine = self.shards.engine.as_ref();
@@ -254,6 +264,7 @@ impl ShardMachine {
                 batch.put(records::head_key(self.group, *shard), state.head.encode());
             }
             state.history.store(state.head.prefix, batch);
+            state.request_ids.store(state.head.prefix, batch);
             state.usage.store(&state.head, batch);
             while let Some((writer, row)) = state.writers.pop_changed() {
                 let record = records::writer_key(self.group, *shard, writer);
@@ -355,7 +366,7 @@ fn meter(
     Ok(())
 }
 
-/// Removes old history, subscriptions and leases, and applies `TrimHistory`. None of this takes a revision.
+/// Removes old history, request ids, subscriptions and leases, and applies `TrimHistory`. None of this takes a revision.
 fn clean_up(
     engine: &dyn Engine,
     shards: &mut BTreeMap<ShardId, ShardState>,
@@ -370,10 +381,12 @@ fn clean_up(
             trims.insert(step.shard, trim);
         }
     }
-    // Expiries add up to `max_expiries` history rows, and mutations up to half as many, so a backlog shrinks.
+    // Expiries add up to `max_expiries` history rows, and mutations up to half as many and their ids, so a backlog
+    // does not grow.
     let mut allowance = Allowance { rows: 2 * max_expiries, bytes: MAX_TRIMMED_BYTES_PER_ENTRY };
     for shard in visited {
-        let Some(ShardState { head, history, leases, .. }) = shards.get_mut(shard) else {
+        let Some(ShardState { head, history, leases, request_ids, .. }) = shards.get_mut(shard)
+        else {
             continue;
         };
         let now_ms = head.shard_time_ms(entry.group_time_ms);
@@ -381,6 +394,7 @@ fn clean_up(
         let trim = trims.get(shard).filter(|trim| head.owns(trim.token));
         let released = trim.map_or(Revision(0), |trim| trim.through);
         history.expire(engine, head, now_ms, released, &mut allowance, entry.batch)?;
+        request_ids.expire(engine, head.prefix, now_ms, &mut allowance, entry.batch)?;
     }
     Ok(())
 }

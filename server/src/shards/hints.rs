@@ -31,7 +31,7 @@ use super::ShardMachine;
 use super::load::{key_state_of, peek_rows, read_rows, row_key};
 use super::phantoms::part_with_ranges;
 use crate::editor::KeyState;
-use crate::operation::{Identified, Op, Owned};
+use crate::operation::{Identified, Op, Owned, Requested};
 use crate::outcome::Undecodable;
 use crate::stored::LeaseKey;
 
@@ -140,9 +140,9 @@ fn fill(hints: &mut [Hint]) -> impl FnMut(&MissedPut, Option<Bytes>) -> Result<(
 fn unwrapped(mut encoded: Bytes) -> Option<Op> {
     loop {
         match Op::decode(encoded).ok()? {
-            Op::Owned(Owned { body, .. }) | Op::Identified(Identified { body, .. }) => {
-                encoded = body
-            }
+            Op::Owned(Owned { body, .. })
+            | Op::Identified(Identified { body, .. })
+            | Op::Requested(Requested { body, .. }) => encoded = body,
             op => return Some(op),
         }
     }

@@ -9,6 +9,7 @@
 //! - Readers hold only weak references. They notice at once when the state machine drops a shard.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use annulus_engine::key::{self, Prefix};
@@ -47,12 +48,20 @@ pub(super) type TailSender = watch::Sender<Option<Tail>>;
 struct LiveShard {
     tail: Weak<TailSender>,
     history: Arc<Mutex<HistorySummary>>,
+    request_id_bytes: Arc<AtomicU64>,
     leases: ShardLeases,
     intents: IntentFeed,
     usage: Arc<Mutex<ShardUsage>>,
 }
 
 impl LiveShard {
+    fn history_bytes(&self) -> u64 {
+        if self.tail.strong_count() == 0 {
+            return 0;
+        }
+        self.history.lock().head.bytes + self.request_id_bytes.load(Ordering::Relaxed)
+    }
+
     fn history_summary(&self) -> HistorySummary {
         if self.tail.strong_count() > 0 { *self.history.lock() } else { HistorySummary::default() }
     }
@@ -122,11 +131,12 @@ impl Shards {
     ) {
         let mut shards = self.live.shards.write();
         shards.retain(|_, shard| shard.tail.strong_count() > 0);
-        for ShardState { head, tail, history, leases, intents, usage, .. } in states {
+        for ShardState { head, tail, history, request_ids, leases, intents, usage, .. } in states {
             self.removals.record_all(head);
             let shard = LiveShard {
                 tail: Arc::downgrade(tail),
                 history: history.summary(),
+                request_id_bytes: request_ids.size(),
                 leases: leases.reader(head),
                 intents: intents.feed(),
                 usage: usage.reader(head),
@@ -180,10 +190,12 @@ impl Shards {
         (live.tail.strong_count() > 0).then(|| live.usage.lock().clone())
     }
 
-    /// The size of a shard's history; 0 if the shard was replaced or has left its group. Never waits for the disk.
+    /// The size of a shard's history and request ids, which both come and go with its writes; 0 if the shard was
+    /// replaced or has left its group. Never waits for the disk.
     #[must_use]
     pub fn history_bytes(&self, shard: &Shard) -> u64 {
-        self.history_summary(shard).head.bytes
+        let shards = self.live.shards.read();
+        shards.get(&(shard.group, shard.prefix)).map_or(0, LiveShard::history_bytes)
     }
 
     /// The sum of [`Shards::history_bytes`] over the shards of a group.
@@ -191,7 +203,7 @@ impl Shards {
     pub fn group_history_bytes(&self, group: GroupId) -> u64 {
         let shards = self.live.shards.read();
         let of_group = shards.range((group, Prefix(0))..).take_while(|((id, _), _)| *id == group);
-        of_group.map(|(_, live)| live.history_summary().head.bytes).sum()
+        of_group.map(|(_, live)| live.history_bytes()).sum()
     }
 
     pub(crate) fn history_summary(&self, shard: &Shard) -> HistorySummary {

@@ -50,9 +50,10 @@ pub(super) fn first_rows(shards: &BTreeMap<ShardId, ShardState>) -> Vec<(u64, Ro
     shards.iter().map(|(shard, state)| (shard.0, row(state.head))).collect()
 }
 
-/// A low estimate of the snapshot's size. It counts the data rows and the history, but no other rows.
+/// A low estimate of the snapshot's size. It counts the data rows, the history and the request ids, but no other rows.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
-    shards.values().map(|state| state.head.min_snapshot_bytes() + state.history.bytes()).sum()
+    let tables = |state: &ShardState| state.history.bytes() + state.request_ids.bytes();
+    shards.values().map(|state| state.head.min_snapshot_bytes() + tables(state)).sum()
 }
 
 impl ShardHead {

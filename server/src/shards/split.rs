@@ -61,6 +61,7 @@ impl ShardMachine {
             self.remove_from_part(&shards, part, batch)
         };
         for ((shard, head), (_, mut state)) in heads.into_iter().zip(removed) {
+            state.writer_ids.skip(head.prefix, jump(state.head.epoch, head.epoch), batch);
             state.history.skip_to(head.revision);
             state.history.store(head.prefix, batch);
             batch.put(records::head_key(to, shard), head.encode());

@@ -1,16 +1,16 @@
 //! The in-memory state of one shard, and how operations and expiries change it.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use annulus_engine::{Batch, Engine, EngineError};
-use annulus_types::features::WRITER_EVICTION_VERSION;
 use annulus_types::limits::PURGE_KEYS;
 use annulus_types::{Owner, ReplicaId, Token};
 use bytes::Bytes;
 
 use super::Shards;
+use super::dedup::MutationId;
 use super::live::TailSender;
 use super::load::{part_keys, row_keys};
 use crate::editor::{KeyStates, RowKey, ShardEditor};
@@ -20,27 +20,23 @@ use crate::intents::IntentTable;
 use crate::lease_table::LeaseTable;
 use crate::operation::{Finish, Op, Scope};
 use crate::outcome::{Outcome, Point};
+use crate::request_ids::RequestIds;
 use crate::stored::{ShardHead, Value};
 use crate::usage::UsageTable;
-use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
+use crate::writers::{WriterIds, Writers};
 
 /// The state of a shard after the last applied log entry.
 pub(super) struct ShardState {
     pub(super) head: ShardHead,
     pub(super) writers: Writers,
+    pub(super) writer_ids: WriterIds,
+    pub(super) request_ids: RequestIds,
     pub(super) deadlines: ExpiryIndex,
     pub(super) history: History,
     pub(super) leases: LeaseTable,
     pub(super) intents: IntentTable,
     pub(super) usage: UsageTable,
     pub(super) tail: Arc<TailSender>,
-}
-
-/// The operation id of a mutation, with its key hash and request hash.
-pub(super) struct MutationId {
-    pub(super) id: OpId,
-    pub(super) token: Token,
-    pub(super) hash: RequestHash,
 }
 
 /// The state that the operations of one log entry share.
@@ -66,6 +62,8 @@ pub(super) struct Entry<'a> {
     pub(super) key_states: KeyStates,
     /// The keys that may exist according to `key_states`, in order. Built only for appends and range guards.
     pub(super) sorted_keys: Option<BTreeSet<Bytes>>,
+    /// The rows of request ids that this log entry has added to `batch`, by engine key.
+    pub(super) request_rows: BTreeMap<Bytes, Bytes>,
     pub(super) batch: &'a mut Batch,
 }
 
@@ -89,6 +87,8 @@ impl ShardState {
         Self {
             head,
             writers: Writers::default(),
+            writer_ids: WriterIds::default(),
+            request_ids: RequestIds::default(),
             deadlines: ExpiryIndex::default(),
             history: History::default(),
             leases: LeaseTable::default(),
@@ -100,6 +100,8 @@ impl ShardState {
 
     /// Loads the state that is stored with the shard's data.
     pub(super) fn load_tables(&mut self, engine: &dyn Engine) -> Result<(), EngineError> {
+        self.writer_ids = WriterIds::load(engine, self.head.prefix)?;
+        self.request_ids = RequestIds::load(engine, self.head.prefix)?;
         self.deadlines = ExpiryIndex::load(engine, self.head.prefix)?;
         self.history = History::load(engine, self.head.prefix)?;
         self.leases = LeaseTable::load(engine, self.head.prefix)?;
@@ -114,6 +116,7 @@ impl ShardState {
         let expiries = [
             self.deadlines.next_ms(),
             self.writers.next_expiry_ms(),
+            self.request_ids.next_expiry_ms(),
             self.leases.next_expiry_ms(),
             self.history.next_expiry_ms(&self.head),
         ];
@@ -151,6 +154,7 @@ impl ShardState {
         let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
         ShardEditor {
             writers: &mut self.writers,
+            writer_ids: &mut self.writer_ids,
             head: &mut self.head,
             deadlines: &mut self.deadlines,
             history: &mut self.history,
@@ -276,23 +280,10 @@ impl ShardState {
         if keys.is_empty() || !matches_id || !keys.iter().all(|key| self.head.owns(key.token)) {
             return Ok(Outcome::NotHere);
         }
-        let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
-        if let Some(mutation) = &mutation {
-            if self.writers.forbids(mutation.id.writer, entry.caller) {
-                return Ok(Outcome::Forbidden);
-            }
-            match self.writers.admit(&mutation.id, mutation.hash, shard_time_ms) {
-                Verdict::Fresh => {}
-                Verdict::Replay(first) => return Ok(self.editor(entry).replay(first)),
-                Verdict::Rejected(Rejection::OpIdReused) => return Ok(Outcome::OpIdReused),
-                Verdict::Rejected(Rejection::WriterExpired) => return Ok(Outcome::WriterExpired),
-                Verdict::Rejected(Rejection::OutsideWindow) => return Ok(Outcome::OutsideWindow),
-            }
-            if entry.version >= WRITER_EVICTION_VERSION
-                && !self.writers.make_slot_room(&mutation.id, shard_time_ms)
-            {
-                return Ok(Outcome::ResultsFull);
-            }
+        if let Some(mutation) = &mutation
+            && let Some(outcome) = self.check_id(mutation, entry)?
+        {
+            return Ok(self.editor(entry).replay(outcome));
         }
         if let Some(obstacle) = self.obstacle(&op, keys, entry) {
             return Ok(obstacle);
@@ -307,7 +298,7 @@ impl ShardState {
         let old_value = entry.load_rewritten(&op, &keys)?;
         let outcome = self.run(op, &keys, old_value, entry)?;
         if let Some(mutation) = &mutation {
-            self.writers.record(&mutation.id, mutation.hash, outcome.clone());
+            self.record_id(mutation, outcome.clone(), entry);
         }
         Ok(outcome)
     }

@@ -15,6 +15,7 @@ mod merge;
 mod owners;
 mod purge_and_advance;
 mod reads;
+mod request_ids;
 mod split;
 mod transactions;
 mod ttl_changes;

@@ -78,7 +78,8 @@ impl FjallEngine {
                 return Ok(value);
             }
             let value = fetched.next().unwrap_or_else(|| stored.get(key))?;
-            if should_cache(&value) {
+            // A new request id is looked up once, so its absence is not worth a place.
+            if should_cache(&value) && (value.is_some() || !crate::key::is_reserved(key)) {
                 read.push((Bytes::copy_from_slice(key), value.clone()));
             }
             Ok(value)

@@ -56,7 +56,7 @@ fn text(text: &'static str) -> Bytes {
 }
 
 fn with_id(writer: u64, seq: u64, lowest_unacked: u64) -> Option<v1::RequestHeader> {
-    let op = Some(v1::OpId { writer, seq, lowest_unacked, attempt: 1 });
+    let op = Some(v1::OpId { writer, seq, lowest_unacked, attempt: 1, ..Default::default() });
     Some(v1::RequestHeader { op, ..v1::RequestHeader::default() })
 }
 

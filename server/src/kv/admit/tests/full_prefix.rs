@@ -61,3 +61,17 @@ fn write_with_an_operation_id_is_replayed_but_never_executed() {
     writers.record(&original.0, original.1, done.clone());
     assert_eq!(writers.admit(&retry.0, retry.1, 0), Verdict::Replay(done));
 }
+
+#[test]
+fn write_with_a_request_id_is_only_replayed_and_its_refusal_proves_nothing() {
+    let header = v1::RequestHeader { op: Some(v1::OpId::of_request_id(7)), ..Default::default() };
+    let put = v1::PutRequest { header: Some(header), key: text("{t}/k"), ..Default::default() };
+    let retry = write_within(&full(), put.into_call()).unwrap();
+    let op = Op::decode(retry.body).unwrap();
+    assert!(
+        matches!(op, Op::Requested(op::Requested { id: 7, is_replay_only: true, .. })),
+        "{op:?}"
+    );
+    let refusal = crate::request_ids::across_attempts(*retry.refusal.unwrap());
+    assert_eq!(refusal.may_have_applied, annulus_types::MayHaveApplied::Unknown);
+}
