@@ -64,7 +64,8 @@ impl Curl {
 
 #[tokio::test]
 async fn every_node_serves_keys_over_http_if_it_is_told_to() {
-    let variables = vec![("ANNULUS_HTTP_KV".to_owned(), "true".to_owned())];
+    let variables = [("ANNULUS_HTTP_KV", "true"), ("ANNULUS_HTTP_HOSTS", "Annulus.db")];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let layout = Layout { variables, ..Layout::default() };
     let mut cluster = start_with_shards("http-kv", &layout, 8).await;
     let client = connect(&cluster).await;
@@ -73,6 +74,8 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
         Box::pin(conditions_hold(&Curl { addr: cluster.http(node), tls: None })).await;
     }
     let curl = Curl { addr: cluster.http(1), tls: None };
+    Box::pin(lists_of_etags_are_evaluated(&curl)).await;
+    Box::pin(repeats_get_the_first_result(&curl, &Curl { addr: cluster.http(2), tls: None })).await;
     let largest = vec![0xfe; 1 << 20];
     assert_eq!(curl.send("PUT", "/odd/%25+%FF?ttl=1h", "", &largest).await.status, 200);
     let stored = client.get(&b"odd/%+\xff"[..]).await.unwrap();
@@ -84,9 +87,14 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     Box::pin(a_session_reads_its_writes(&curl, &Curl { addr: cluster.http(2), tls: None })).await;
     Box::pin(pages_and_oversized_values_are_refused(&curl)).await;
 
+    let before_quota = async || curl.send("PUT", "/page/1", "idempotency-key: 1\r\n", b"v").await;
+    let first = before_quota().await;
     kvctl(&cluster, "quota set page/ --keys 1 --yes").await.json();
     let is_full = || async { curl.send("PUT", "/page/0", "", b"v").await.status == 507 };
     Box::pin(wait_until("the quota applies", READY, is_full)).await.unwrap();
+    assert_eq!(before_quota().await.json(), first.json());
+    let refused = curl.send("PUT", "/page/1", "idempotency-key: 2\r\n", b"v").await;
+    assert_eq!((refused.status, &refused.json()["may_have_applied"]), (507, &json!("unknown")));
 
     cluster.stop(1).await.unwrap();
     cluster.set_program(1, program(), &["--http-kv=false"]);
@@ -103,6 +111,18 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     }
 }
 
+#[tokio::test]
+async fn a_request_id_is_not_echoed_before_the_upgrade_is_finished() {
+    let flags = ["--http-kv", "--unsafe-machine-version=6"].map(str::to_owned).into();
+    let cluster = start_with_shards("http-old", &Layout { flags, ..Layout::default() }, 8).await;
+    for node in cluster.nodes() {
+        let curl = Curl { addr: cluster.http(node), tls: None };
+        let written = curl.send("PUT", "/a", "idempotency-key: 1\r\n", &node.to_be_bytes()).await;
+        assert_eq!((written.status, written.header("idempotency-key")), (200, ""), "{written:?}");
+        assert_eq!(curl.get("/a", "").await.body, node.to_be_bytes());
+    }
+}
+
 async fn ap_listings_do_not_wait_for_others(survivor: &Curl, listing: &str) {
     // A leader serves linearizable listings until its lease ends. A stream runs at most 32 at a time.
     let wait = || async { while survivor.get(listing, "").await.status == 200 {} };
@@ -111,6 +131,9 @@ async fn ap_listings_do_not_wait_for_others(survivor: &Curl, listing: &str) {
         for _ in 0..10 {
             let page = survivor.get(&format!("{listing}&consistency=ap"), "").await;
             assert_eq!(page.status, 200, "{}", page.json());
+            assert_eq!(page.header("annulus-node"), "2");
+            let staleness = page.header("annulus-staleness-ms");
+            assert!(staleness == "unknown" || staleness.parse::<u64>().is_ok(), "{}", page.head);
         }
     };
     tokio::select! {
@@ -140,6 +163,53 @@ async fn conditions_hold(curl: &Curl) {
     assert_eq!(curl.get("/a", &unchanged).await.status, 304);
     for (condition, status) in [("if-match: *\r\n", 200), ("if-match: *\r\n", 412), ("", 200)] {
         assert_eq!(curl.send("DELETE", "/a", condition, b"").await.status, status);
+    }
+}
+
+async fn lists_of_etags_are_evaluated(curl: &Curl) {
+    for (method, condition, status) in [
+        ("PUT", "if-match: \"abc\"", 412),
+        ("PUT", "if-match: \"abc\", \"999\"\r\nif-match: NOW", 200),
+        ("PUT", "if-none-match: \"999\", NOW", 412),
+        ("PUT", "if-none-match: \"999\"", 200),
+        ("PUT", "if-match: *\r\nif-none-match: NOW", 412),
+        ("PUT", "if-match: *\r\nif-none-match: \"999\"", 200),
+        ("GET", "if-none-match: \"abc\", W/NOW", 304),
+        ("GET", "if-none-match: \"abc\"", 200),
+        ("GET", "if-match: \"abc\"\r\nif-none-match: NOW", 412),
+        ("DELETE", "if-none-match: *", 412),
+        ("DELETE", "if-none-match: \"999\"", 200),
+    ] {
+        let before = curl.send("PUT", "/listed", "", b"old").await;
+        let headers = condition.replace("NOW", before.header("etag")) + "\r\n";
+        assert_eq!(curl.send(method, "/listed", &headers, b"").await.status, status, "{condition}");
+        let is_changed = curl.get("/listed", "").await.body != b"old";
+        assert_eq!(is_changed, method != "GET" && status == 200, "{method} {condition}");
+    }
+    assert_eq!(curl.send("DELETE", "/listed", "if-none-match: *\r\n", b"").await.status, 200);
+}
+
+async fn repeats_get_the_first_result(curl: &Curl, other: &Curl) {
+    let cases = [
+        ("PUT", "", 200),
+        ("PUT", "if-match: NOW\r\n", 200),
+        ("PUT", "if-match: *\r\n", 200),
+        ("PUT", "if-match: \"999\", NOW\r\n", 200),
+        ("PUT", "if-none-match: *\r\n", 412),
+        ("DELETE", "if-match: NOW\r\n", 200),
+    ];
+    for (id, (method, condition, status)) in cases.into_iter().enumerate() {
+        let before = curl.send("PUT", "/once", "", b"before").await;
+        let condition = condition.replace("NOW", before.header("etag"));
+        let headers = format!("idempotency-key: {id}\r\n{condition}");
+        let first = curl.send(method, "/once", &headers, b"").await;
+        assert_eq!((first.status, first.header("idempotency-key")), (status, &*id.to_string()));
+        curl.send("PUT", "/once", "", b"later").await;
+        let quoted = format!("idempotency-key: \"{id}\"\r\n{condition}");
+        let again = other.send(method, "/once", &quoted, b"").await;
+        assert_eq!((again.status, again.json()), (status, first.json()), "{method} {condition}");
+        assert_eq!(other.send("PUT", "/once", &headers, b"another").await.status, 422);
+        assert_eq!(curl.get("/once", "").await.body, b"later");
     }
 }
 
@@ -174,6 +244,7 @@ async fn pages_and_oversized_values_are_refused(curl: &Curl) {
     }
     let refused = curl.send("PUT", "/mine", "", &vec![0; 20 << 20]).await;
     assert_eq!((refused.status, &refused.json()["field"]), (413, &json!("value")));
+    assert_eq!(curl.get("/mine", "host: annulus.db:80\r\n").await.status, 200);
     let found = curl.get("/mine", "host: localhost:1\r\n").await;
     assert_eq!(
         (&*found.body, found.header("content-type")),

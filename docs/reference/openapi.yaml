@@ -21,18 +21,20 @@ paths:
       - $ref: "#/components/parameters/timeout"
       - $ref: "#/components/parameters/session"
       - $ref: "#/components/parameters/ifMatch"
+      - $ref: "#/components/parameters/ifNoneMatch"
     get:
       operationId: get
       summary: Read a key
       parameters:
         - $ref: "#/components/parameters/consistency"
-        - $ref: "#/components/parameters/ifChanged"
       responses:
         "200":
           description: The value.
           headers:
             ETag: { $ref: "#/components/headers/ETag" }
             Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
+            Annulus-Node: { $ref: "#/components/headers/Node" }
+            Annulus-Staleness-Ms: { $ref: "#/components/headers/Staleness" }
             Annulus-Session: { $ref: "#/components/headers/Session" }
           content:
             application/octet-stream:
@@ -47,7 +49,7 @@ paths:
       summary: Set a key
       parameters:
         - $ref: "#/components/parameters/ttl"
-        - $ref: "#/components/parameters/ifAbsent"
+        - $ref: "#/components/parameters/requestId"
       requestBody: { $ref: "#/components/requestBodies/Value" }
       responses:
         "200": { $ref: "#/components/responses/Written" }
@@ -57,6 +59,8 @@ paths:
     delete:
       operationId: delete
       summary: Delete a key, if it exists
+      parameters:
+        - $ref: "#/components/parameters/requestId"
       responses:
         "200": { $ref: "#/components/responses/Written" }
         "412": { $ref: "#/components/responses/Failed" }
@@ -67,6 +71,7 @@ paths:
       - $ref: "#/components/parameters/timeout"
       - $ref: "#/components/parameters/session"
       - $ref: "#/components/parameters/ifMatch"
+      - $ref: "#/components/parameters/ifNoneMatch"
     get:
       operationId: listOrGet
       summary: List one page of a prefix, or read a key
@@ -83,13 +88,14 @@ paths:
         - { name: keys_only, in: query, schema: { type: boolean, default: false } }
         - { name: key, in: query, schema: { type: string, minLength: 1, maxLength: 4096 } }
         - $ref: "#/components/parameters/consistency"
-        - $ref: "#/components/parameters/ifChanged"
       responses:
         "200":
           description: A page for `prefix`, or the value for `key`.
           headers:
             ETag: { $ref: "#/components/headers/ETag" }
             Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
+            Annulus-Node: { $ref: "#/components/headers/Node" }
+            Annulus-Staleness-Ms: { $ref: "#/components/headers/Staleness" }
             Annulus-Session: { $ref: "#/components/headers/Session" }
           content:
             application/json:
@@ -107,7 +113,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/key"
         - $ref: "#/components/parameters/ttl"
-        - $ref: "#/components/parameters/ifAbsent"
+        - $ref: "#/components/parameters/requestId"
       requestBody: { $ref: "#/components/requestBodies/Value" }
       responses:
         "200": { $ref: "#/components/responses/Written" }
@@ -119,6 +125,7 @@ paths:
       summary: Delete a key that a path cannot hold
       parameters:
         - $ref: "#/components/parameters/key"
+        - $ref: "#/components/parameters/requestId"
       responses:
         "200": { $ref: "#/components/responses/Written" }
         "412": { $ref: "#/components/responses/Failed" }
@@ -151,18 +158,18 @@ components:
     ifMatch:
       name: If-Match
       in: header
-      description: The version that the key must have, or `*` for any. It cannot be combined with If-None-Match.
-      schema: { $ref: "#/components/schemas/Tag" }
-    ifAbsent:
+      description: The key must have one of these versions, or exist for `*`.
+      schema: { $ref: "#/components/schemas/Tags" }
+    ifNoneMatch:
       name: If-None-Match
       in: header
-      description: The key must not exist.
-      schema: { type: string, enum: ["*"] }
-    ifChanged:
-      name: If-None-Match
+      description: The key must have none of these versions, or be missing for `*`. Otherwise a read gets 304.
+      schema: { $ref: "#/components/schemas/Tags" }
+    requestId:
+      name: Idempotency-Key
       in: header
-      description: Reply with 304 if the key has this version.
-      schema: { $ref: "#/components/schemas/Tag" }
+      description: A random id for this write. For ten minutes, a repeat gets the first result, and another request 422.
+      schema: { type: string }
   headers:
     ETag:
       description: The key's version.
@@ -170,6 +177,15 @@ components:
     ExpiresIn:
       description: The remaining TTL, if the key has one.
       schema: { type: integer, minimum: 1 }
+    Node:
+      description: The ids of the nodes that answered, unless the read was linearizable.
+      schema: { type: string }
+    Staleness:
+      description: The upper bound on the age of the data, unless the read was linearizable.
+      schema: { type: string, pattern: "^([0-9]+|unknown)$" }
+    RequestId:
+      description: The request's header, if it was honoured.
+      schema: { type: string }
     Session:
       description: The updated session, if the request had one.
       schema: { type: string }
@@ -184,6 +200,7 @@ components:
       headers:
         ETag: { $ref: "#/components/headers/ETag" }
         Annulus-Session: { $ref: "#/components/headers/Session" }
+        Idempotency-Key: { $ref: "#/components/headers/RequestId" }
       content:
         application/json:
           schema:
@@ -192,19 +209,21 @@ components:
             properties:
               version: { type: integer, format: int64, minimum: 0 }
     Unchanged:
-      description: The key has the version in If-None-Match.
+      description: The key has a version in If-None-Match.
     Missing:
       description: The key does not exist.
       content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
     Failed:
       description: The condition failed, and nothing was changed.
+      headers:
+        Idempotency-Key: { $ref: "#/components/headers/RequestId" }
       content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
     Error:
-      description: Only 500 and 504 leave it open whether a write was applied.
+      description: Only 500 and 504 leave it open whether this attempt was applied.
       content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
   schemas:
     Duration: { type: string, pattern: "^([0-9.]+(ms|s|m|h|d))+$", example: 30s }
-    Tag: { type: string, pattern: '^(\*|(W/)?("[0-9]+"|[0-9]+))$' }
+    Tags: { type: string, description: "`*`, or ETags separated by commas.", example: '"12"' }
     Page:
       type: object
       required: [entries, next_page]

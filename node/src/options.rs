@@ -67,6 +67,8 @@ pub struct Options {
     pub console_keys: Option<bool>,
     /// Whether the HTTP port serves keys.
     pub http_kv: bool,
+    /// Further host names under which the HTTP port serves keys and the console without TLS.
+    pub http_hosts: Vec<String>,
     /// The settings for request metrics and the slow-request log.
     pub observer: annulus_server::kv::ObserverOptions,
 }

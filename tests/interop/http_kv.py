@@ -1,9 +1,10 @@
 """Checks the HTTP key API against its OpenAPI file, the manual's examples, a browser and misbehaving clients.
 
-Usage: python3 tests/interop/http_kv.py PATH_TO_ANNULUS [openapi|manual|browser|refusals|memory ...]
+Usage: python3 tests/interop/http_kv.py PATH_TO_ANNULUS [openapi|manual|browser|refusals|memory|nginx ...]
 
-Needs curl, node and chromium on PATH, the Python packages playwright and schemathesis, and kvctl next to annulus. The
-clusters run on loopback ports in a temporary directory. The examples run as they are, except for their port.
+Needs curl, node, chromium and nginx on PATH, the Python packages playwright and schemathesis, and kvctl next to
+annulus. The clusters run on loopback ports in a temporary directory. The examples run as they are, except for their
+ports.
 """
 
 import http.client
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+import uuid
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,8 +27,8 @@ from pathlib import Path
 
 from playwright.sync_api import Error, sync_playwright
 from support import ROOT
-from support.network import reserve_ports
-from support.processes import ENVIRONMENT, attempt
+from support.network import fetch, reserve_ports
+from support.processes import ENVIRONMENT, attempt, serve
 from support.script import require, workspace
 from support.waiting import TIMEOUT_S, wait_until
 from support.web import CERTS, CHROMIUM_FLAGS, WebCluster
@@ -318,19 +320,76 @@ def check_memory(cluster: WebCluster) -> None:
     print(f"ok: {CONNECTIONS} slow uploads and {CONNECTIONS} unread downloads, with {summary}")
 
 
+@contextmanager
+def losing_replies(node_port: int, lost: list[int]) -> Iterator[int]:
+    """Passes requests to a node, but closes the connection instead of answering a write. Logs the lost statuses."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def answer(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0))) or None
+            status = call(node_port, self.command, self.path, body, dict(self.headers))[0].status
+            lost.extend([status] * (self.command == "PUT"))
+
+        do_GET = do_PUT = answer
+
+    with ExitStack() as cleanup, ThreadingHTTPServer(("127.0.0.1", reserve_ports(cleanup)), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+def check_nginx(cluster: WebCluster) -> None:
+    lost: list[int] = []
+    with ExitStack() as cleanup:
+        port, lossy = reserve_ports(cleanup), cleanup.enter_context(losing_replies(cluster.port + 2, lost))
+        text = (ROOT / "deploy/nginx.conf").read_text()
+        ports = {"7302": port, "7402": f"{lossy} max_fails=0", "7412": cluster.port + 12, "7422": cluster.port + 22}
+        Path("nginx.conf").write_text(re.sub(r"(?<=:)7\d\d2", lambda found: str(ports[found[0]]), text))
+        command = ["nginx", "-p", str(Path.cwd()), "-c", "nginx.conf", "-g", "master_process off;"]
+        serve("nginx", command, lambda: fetch(port, "/v1/kv?prefix=") is not None, cleanup, TIMEOUT_S)
+
+        def count(key: str, has_ids: bool) -> int:
+            succeed(port, "PUT", key, b"0")
+            for _ in range(10):
+                for _ in range(3):
+                    found, value = call(cluster.port + 2, "GET", key)
+                    headers = {"If-Match": found.headers["ETag"]}
+                    headers |= {"Idempotency-Key": str(uuid.uuid4())} if has_ids else {}
+                    if call(port, "PUT", key, b"%d" % (int(value) + 1), headers)[0].status == 200:
+                        break
+            return int(succeed(port, "GET", key))
+
+        with_ids, without = count("/v1/kv/exact", True), count("/v1/kv/inexact", False)
+        assert with_ids == 10 < without, (with_ids, without, lost)
+        print(f"ok: with {len(lost)} lost replies, 10 increments count {with_ids} with ids and {without} without")
+
+        succeed(port, "PUT", "/v1/kv/a//%25", bytes(MIB))
+        assert succeed(cluster.port + 2, "GET", "/v1/kv?key=a//%25") == succeed(port, "GET", "/v1/kv/a//%25")
+        session = call(port, "GET", "/v1/kv?prefix=&keys_only", None, {"Annulus-Session": "new"})[0]
+        header = session.headers["Annulus-Session"]
+        assert len(header) > 16 * 1024, len(header)
+        assert call(port, "GET", "/v1/kv/exact", None, {"Annulus-Session": header})[0].status == 200
+        for host, status in [("kv.example.com", 200), ("rebound.example.com", 403)]:
+            assert call(port, "GET", "/v1/kv/exact", None, {"Host": host})[0].status == status, host
+        assert call(port, "GET", "/metrics")[0].status == 404
+        print(f"ok: nginx passes the largest value, a session of {len(header)} bytes and only the listed host")
+
+
 def main() -> None:
-    checks = [check_openapi, check_manual, check_browser, check_refusals, check_memory]
+    checks = [check_openapi, check_manual, check_browser, check_refusals, check_memory, check_nginx]
     parts = {check.__name__.removeprefix("check_"): check for check in checks}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(parts):
         sys.exit(__doc__)
     annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    require("curl", "node", "chromium")
-    ENVIRONMENT["ANNULUS_MEMORY"] = MEMORY
+    require("curl", "node", "chromium", "nginx")
+    ENVIRONMENT.update(ANNULUS_MEMORY=MEMORY, ANNULUS_HTTP_HOSTS="kv.example.com")
     for name in sys.argv[2:] or parts:
         for tls in [False, True] if name == "manual" else [False]:
             with workspace() as cleanup:
                 cluster = WebCluster(annulus, cleanup, tls)
-                cluster.start_dev("--shards 8")
+                cluster.start_dev(f"--shards {1024 if name == 'nginx' else 8}")
                 parts[name](cluster)
     print("all checks passed")
 

@@ -143,6 +143,13 @@ impl Config {
                 annulus_tls::issue::NODE_NAME
             )
         });
+        for name in &self.http_hosts {
+            let is_name =
+                name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+            checks.require(is_name && (1..=MAX_HOST_BYTES).contains(&name.len()), "http-hosts", || {
+                format!("expected a host name without a port or wildcard, such as kv.example.com, got {name:?}")
+            });
+        }
         let lists =
             [("tls-node-names", &self.tls_node_names), ("tls-admin-names", &self.tls_admin_names)];
         for (setting, names) in lists {

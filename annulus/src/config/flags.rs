@@ -81,6 +81,9 @@ pub struct Flags {
     /// Serve keys at /v1/kv on the HTTP port
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub http_kv: Option<bool>,
+    /// Further host names that the HTTP port accepts without TLS
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub http_hosts: Option<Vec<String>>,
     /// This node's certificate; turns TLS on
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
@@ -162,6 +165,7 @@ impl Flags {
             request_metrics,
             console_keys,
             http_kv,
+            http_hosts,
             tls_cert,
             tls_key,
             tls_ca,

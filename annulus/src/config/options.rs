@@ -63,6 +63,7 @@ impl Config {
             console_keys: (self.console_keys != ConsoleKeys::Auto)
                 .then_some(self.console_keys == ConsoleKeys::On),
             http_kv: self.http_kv,
+            http_hosts: self.http_hosts.clone(),
             observer: annulus_server::kv::ObserverOptions {
                 has_metrics: self.request_metrics,
                 slow_request: Some(self.slow_request.get()).filter(|span| !span.is_zero()),
@@ -163,11 +164,12 @@ mod tests {
         let files = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
         let tls = format!("{files}tls-node-names = ['n']\n");
         let public = "listen = '0.0.0.0:7400'\n";
-        let cases: [(String, &[&str]); 12] = [
+        let cases: [(String, &[&str]); 13] = [
             (format!("{tls}{public}"), &[]),
             (format!("{files}tls-peer-ca = 'p'"), &[]),
             (format!("{tls}{public}tls-mode = 'dial'"), &["listen"]),
             (format!("{tls}{public}tls-mode = 'accept'\ninsecure = true"), &[]),
+            ("http-hosts = ['a.b', 'a.b:80', '*.b', '']".to_owned(), &["http-hosts"; 3]),
             ("tls-cert = 'c'".to_owned(), &["tls-key", "tls-ca", "tls-node-names"]),
             ("tls-ca = 'a'\ntls-mode = 'dial'".to_owned(), &["tls-ca", "tls-mode"]),
             (format!("{files}tls-node-names = ['*', '*.a', '']"), &["tls-node-names"; 2]),

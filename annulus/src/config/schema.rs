@@ -125,6 +125,9 @@ settings! {
         /// Whether the HTTP port serves keys at `/v1/kv`. Without access control, anyone who reaches that port can then
         /// read and write all data.
         http_kv: bool = false,
+        /// Further host names under which the HTTP port serves keys and the console without TLS, such as that of a
+        /// proxy. List only names that you control.
+        http_hosts: Vec<String> = Vec::new(),
         /// PEM file with the node's certificate, followed by any intermediates. Setting it turns TLS on. The TLS files
         /// are reloaded when they change.
         #[serde(serialize_with = "units::lossy_path")]

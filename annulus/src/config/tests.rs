@@ -69,6 +69,7 @@ fn non_default() -> Config {
         request_metrics: false,
         console_keys: ConsoleKeys::Off,
         http_kv: true,
+        http_hosts: vec!["annulus.db".to_owned()],
         snapshot_rate: ByteSize(0),
         log_format: LogFormat::Json,
         log_level: LogLevel::Debug,
@@ -453,7 +454,7 @@ fn every_flag_overrides_its_setting() {
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
         --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s \
         --slow-request 250ms --request-metrics false --console-keys off --http-kv \
-        --log-format json --log-level debug --insecure \
+        --http-hosts annulus.db --log-format json --log-level debug --insecure \
         --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2 --tls-cert n.pem --tls-key n.key \
         --tls-ca ca.pem --tls-peer-ca peers.pem --tls-node-names *.db.example,db --tls-mode dial \
         --tls-admin-names root --jwks-file jwks.json --jwt-issuer idp --jwt-audience db --audit-log audit.log \

@@ -128,6 +128,7 @@ impl Process {
             ignores_broken_links: world.plan.ignores_broken_links,
             console_keys: None,
             http_kv: false,
+            http_hosts: Vec::new(),
             tls: None,
             auth: Default::default(),
             target_machine_version: if world.plan.upgrades_version {

@@ -114,7 +114,7 @@ const TABLE: &[Check<&str>] = &[
     check("interop-haproxy", "PYTHON tests/interop/haproxy.py NEW").with("haproxy"),
     check("interop-helm", "PYTHON tests/interop/helm.py NEW")
         .with("etcd helm kube-apiserver kube-controller-manager kube-scheduler kubectl ldd openssl podman strip"),
-    check("interop-http_kv", "PYTHON tests/interop/http_kv.py NEW").with("chromium curl node"),
+    check("interop-http_kv", "PYTHON tests/interop/http_kv.py NEW").with("chromium curl nginx node"),
     check("interop-large_data-overlap", "PYTHON tests/interop/large_data.py DYNAMIC overlap").with("cc"),
     // The chart's default size would exceed the time limit.
     check("interop-large_data-survive", "PYTHON tests/interop/large_data.py NEW survive --memory-mib=64"),

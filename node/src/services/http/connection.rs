@@ -24,7 +24,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than the 60 s for which balancers usually keep an idle connection, so that they never reuse a closed one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node discards input after its last reply. Closing with unread input would reset the connection, and a
 /// client that is still sending a refused body would never see the refusal.
@@ -233,8 +234,8 @@ mod tests {
         let (replies, seconds) = exchange(&[(0, REQUEST), (20, "GET /"), (6, "a")], 1).await;
         assert!(replies.starts_with("HTTP/1.1 200") && replies.contains("xHTTP/1.1 408"));
         assert_eq!(seconds, 30);
-        let (replies, seconds) = exchange(&[(0, REQUEST), (25, REQUEST)], 1).await;
-        assert_eq!((replies.matches("HTTP/1.1").count(), seconds), (2, 55), "{replies}");
+        let (replies, seconds) = exchange(&[(0, REQUEST), (65, REQUEST)], 1).await;
+        assert_eq!((replies.matches("HTTP/1.1").count(), seconds), (2, 140), "{replies}");
     }
 
     #[tokio::test(start_paused = true)]

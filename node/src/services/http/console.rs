@@ -133,10 +133,11 @@ async fn admit(
     next: Next,
 ) -> Response {
     let host = request.headers().get(header::HOST).map(HeaderValue::as_bytes);
-    if !local.options.auth.requires_tls && !host.is_some_and(|host| is_own_host(host, &local.info))
+    if !local.options.auth.requires_tls
+        && !host.is_some_and(|host| is_own_host(host, &local.info, &local.options.http_hosts))
     {
-        let text = "without TLS, open the console by IP address, as localhost, or by the host name that this node \
-            advertises\n";
+        let text = "without TLS, open the console by IP address, as localhost, or by a host name that this node \
+            advertises or has in the setting `http-hosts`\n";
         return (StatusCode::MISDIRECTED_REQUEST, text).into_response();
     }
     match super::deny(&caller, request.uri().path()) {
@@ -147,16 +148,17 @@ async fn admit(
 
 /// Whether a `Host` header is safe from DNS rebinding, in which a web site points its own name at this node to read the
 /// replies. With TLS, the browser's check of the certificate prevents that.
-pub(super) fn is_own_host(host: &[u8], info: &NodeInfo) -> bool {
+pub(super) fn is_own_host(host: &[u8], info: &NodeInfo, listed: &[String]) -> bool {
     let name_of = |address: &[u8]| {
         let authority = Authority::try_from(address).ok()?;
         Some(authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase())
     };
     let Some(name) = name_of(host) else { return false };
     let advertised = [&info.addr, &info.peer_addr, &info.http_addr];
+    let mut allowed = advertised.into_iter().chain(listed);
     name == "localhost"
         || name.parse::<IpAddr>().is_ok()
-        || advertised.iter().any(|address| name_of(address.as_bytes()).as_ref() == Some(&name))
+        || allowed.any(|address| name_of(address.as_bytes()).as_ref() == Some(&name))
 }
 
 async fn show_cluster(

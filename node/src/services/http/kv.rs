@@ -2,16 +2,19 @@
 //!
 //! # Invariants
 //!
-//! - A request becomes one call of the `Kv` service, as from a client without a routing table. The service checks,
-//!   throttles, audits and forwards it. Its memory comes from the budgets of the client port (N7).
+//! - A request becomes calls of the `Kv` service, as from a client without a routing table. The service checks,
+//!   throttles, audits and forwards them. Its memory comes from the budgets of the client port (N7).
 //! - No web page can write a key or see a reply, and no reply can run as a page.
 
 mod body;
+mod condition;
 mod failure;
 mod input;
 #[cfg(test)]
 mod tests;
+mod write;
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
@@ -20,8 +23,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::kv_server::Kv as _;
 use annulus_server::KvService;
 use annulus_server::intake::{Intake, RequestMemory};
-use annulus_server::kv::{ReplyBudget, Unsent};
-use annulus_text::json::json_line;
+use annulus_server::kv::{ReplyBudget, SingleAttempt, Unsent};
 use annulus_types::session::SessionToken;
 use annulus_types::{Consistency, Error, ErrorKind, MayHaveApplied, Receipt, Revision};
 use axum::body::{Body, HttpBody as _};
@@ -36,8 +38,10 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
+use self::condition::Condition;
 use self::failure::Failure;
-use self::input::{Action, Condition, Input, SESSION, Tag};
+use self::input::{Action, Input, REQUEST_ID, SESSION};
+use self::write::Write;
 use super::connection::Crowded;
 use super::console::is_own_host;
 use crate::view::ClusterView;
@@ -92,16 +96,19 @@ impl KeyApi {
             return Err(Failure::refused(error.kind.clone(), caller.explain(&method, &error)));
         }
         let session = self.session_of(&input)?;
-        let mut call = Call { api: self, caller, input, session, head };
+        let mut call = Call { api: self, caller, input, session, head, sources: Vec::new() };
         let mut response = match action {
-            Action::Get(key, condition) => Box::pin(call.get(key, condition)).await?,
+            Action::Get(key, condition) => Box::pin(call.get(key, &condition)).await?,
             Action::List(scan) => Box::pin(call.list(*scan)).await?,
             Action::Put(key, condition, ttl_ms) => {
                 let (value, _charged) = body::read(body, &Intake::new(&self.requests)).await?;
-                Box::pin(call.put(key, condition, value, ttl_ms)).await?
+                Box::pin(call.write(&Write { key, condition, value: Some(value), ttl_ms })).await?
             }
-            Action::Delete(key, condition) => Box::pin(call.delete(key, condition)).await?,
+            Action::Delete(key, condition) => {
+                Box::pin(call.write(&Write { key, condition, value: None, ttl_ms: None })).await?
+            }
         };
+        describe_sources(&mut response, &call.sources);
         if let Some(session) = call.session {
             set(&mut response, SESSION, BASE64_URL_SAFE_NO_PAD.encode(session.encode()));
         }
@@ -118,13 +125,13 @@ impl KeyApi {
         let is_networked = !local.options.http_listen.ip().is_loopback();
         if local.options.auth.requires_tls
             || caller.is_enforced()
-            || is_own_host(host, &local.info)
+            || is_own_host(host, &local.info, &local.options.http_hosts)
             || (is_networked && is_private_host(host))
         {
             return Ok(());
         }
         let message = "a web page could be behind this host name; use an IP address or the name that the node \
-            advertises, or send the header `Host: localhost`";
+            advertises, add the name to the setting `http-hosts`, or send the header `Host: localhost`";
         Err(Failure::refused(ErrorKind::Forbidden, message))
     }
 
@@ -159,10 +166,12 @@ async fn serve(
     let mut response = match api.respond(caller, &head, body).await {
         Ok(response) => response,
         Err(mut failure) => {
-            if matches!(head.method, Method::GET | Method::HEAD) {
+            let is_read = matches!(head.method, Method::GET | Method::HEAD);
+            if is_read {
                 failure.error.may_have_applied = MayHaveApplied::No;
             }
-            let mut response = failure.into_response();
+            let has_id = !is_read && head.headers.contains_key(REQUEST_ID);
+            let mut response = failure.respond(has_id);
             // hyper closes a connection with an unread body, and the client must know that before it sends more.
             if has_body && response.status() != StatusCode::PRECONDITION_FAILED {
                 set(&mut response, "connection", "close");
@@ -183,6 +192,8 @@ struct Call<'a> {
     input: Input,
     session: Option<SessionToken>,
     head: &'a Parts,
+    /// The node and the staleness bound in microseconds of each shard that a read has seen, unless it was linearizable.
+    sources: Vec<(u32, Option<u64>)>,
 }
 
 impl Call<'_> {
@@ -195,6 +206,7 @@ impl Call<'_> {
             request.metadata_mut().insert("traceparent", parent);
         }
         request.extensions_mut().insert(self.caller.clone());
+        request.extensions_mut().insert(SingleAttempt);
         // A connection has one request at a time.
         request.extensions_mut().insert(self.api.replies.for_connection());
         request
@@ -218,35 +230,38 @@ impl Call<'_> {
         header
     }
 
-    /// Adds the receipts of a call that has succeeded to the session.
+    /// Notes the receipts of a call that has succeeded, and adds them to the session.
     fn observe(&mut self, receipts: impl IntoIterator<Item = v1::Receipt>) -> Result<(), Error> {
-        let Some(session) = &mut self.session else { return Ok(()) };
         let applied = |reason: String| Error {
             may_have_applied: MayHaveApplied::Yes,
             ..Error::bad_request(SESSION, reason)
         };
         for receipt in receipts {
+            if matches!(receipt.mode(), v1::Mode::Any | v1::Mode::Bounded | v1::Mode::Session) {
+                self.sources.push((receipt.node, receipt.staleness_bound_us));
+            }
+            let Some(session) = &mut self.session else { continue };
             let receipt = Receipt::try_from(receipt).map_err(|error| applied(error.to_string()))?;
             session.observe(&receipt).map_err(|error| applied(error.to_string()))?;
         }
         Ok(())
     }
 
-    async fn get(&mut self, key: Bytes, condition: Condition) -> Result<Response, Failure> {
+    async fn get(&mut self, key: Bytes, condition: &Condition) -> Result<Response, Failure> {
         let get = v1::GetRequest { header: Some(self.read_header()), key };
         let (unsent, found) = split(self.api.kv.get(self.request(get)).await?);
         self.observe(found.receipt)?;
         if !found.found {
             return Ok(failure::not_found());
         }
-        let matches = |tag| tag == Tag::Any || tag == Tag::Version(found.version);
-        let mut response = match condition {
-            Condition::Match(tag) if !matches(tag) => {
-                let current = Some(Revision(found.version));
-                return Err(Error::refused(ErrorKind::PreconditionFailed { current }).into());
-            }
-            Condition::NoneMatch(tag) if matches(tag) => StatusCode::NOT_MODIFIED.into_response(),
-            _ => charged("application/octet-stream", found.value, &unsent),
+        if !condition.is_matched(Some(found.version)) {
+            let current = Some(Revision(found.version));
+            return Err(Error::refused(ErrorKind::PreconditionFailed { current }).into());
+        }
+        let mut response = if condition.holds(Some(found.version)) {
+            charged("application/octet-stream", found.value, &unsent)
+        } else {
+            StatusCode::NOT_MODIFIED.into_response()
         };
         set(&mut response, "etag", format!("\"{}\"", found.version));
         if found.deadline_ms > 0 {
@@ -274,76 +289,21 @@ impl Call<'_> {
         writeln!(text, "],\"next_page\":{}}}", json!(next_page)).expect("a string has no limit");
         Ok(charged(JSON, text.into_bytes().into_boxed_slice().into(), &unsent))
     }
+}
 
-    async fn put(
-        &mut self,
-        key: Bytes,
-        condition: Condition,
-        value: Bytes,
-        ttl_ms: Option<u64>,
-    ) -> Result<Response, Failure> {
-        let expected_version = match condition {
-            Condition::None => {
-                let put = v1::PutRequest { key, value, ttl_ms, ..Default::default() };
-                let reply = self.api.kv.put(self.request(put)).await?;
-                return self.written(reply.into_inner());
-            }
-            Condition::Match(Tag::Any) => {
-                return self.change_existing(key, v1::BatchKind::Put, value, ttl_ms).await;
-            }
-            Condition::Match(Tag::Version(version)) => Some(version),
-            Condition::NoneMatch(_) => None,
-        };
-        let cas = v1::CasRequest { key, value, expected_version, ttl_ms, ..Default::default() };
-        let reply = self.api.kv.cas(self.request(cas)).await?;
-        self.written(reply.into_inner())
+/// Says which nodes have answered a read, and how stale the stalest of them may be.
+fn describe_sources(response: &mut Response, sources: &[(u32, Option<u64>)]) {
+    if sources.is_empty() {
+        return;
     }
-
-    async fn delete(&mut self, key: Bytes, condition: Condition) -> Result<Response, Failure> {
-        let expected_version = match condition {
-            Condition::Match(Tag::Any) => {
-                return self.change_existing(key, v1::BatchKind::Delete, Bytes::new(), None).await;
-            }
-            Condition::Match(Tag::Version(version)) => Some(version),
-            Condition::None | Condition::NoneMatch(_) => None,
-        };
-        let delete = v1::DeleteRequest { header: None, key, expected_version };
-        let reply = self.api.kv.delete(self.request(delete)).await?;
-        self.written(reply.into_inner())
-    }
-
-    /// Only a batch can require that a key exists at any version.
-    async fn change_existing(
-        &mut self,
-        key: Bytes,
-        kind: v1::BatchKind,
-        value: Bytes,
-        ttl_ms: Option<u64>,
-    ) -> Result<Response, Failure> {
-        let batch = v1::BatchRequest {
-            keys: vec![key.clone()],
-            kinds: vec![kind.into()],
-            values: vec![value],
-            ttls_ms: ttl_ms.into_iter().collect(),
-            guard_keys: vec![key],
-            guard_kinds: vec![v1::GuardKind::Present.into()],
-            guard_versions: vec![0],
-            ..Default::default()
-        };
-        let reply = self.api.kv.batch(self.request(batch)).await?.into_inner();
-        let version = reply.versions.first().copied().expect("a batch returns a version per item");
-        self.written(v1::WriteReply { receipt: reply.receipt, version })
-    }
-
-    fn written(&mut self, reply: v1::WriteReply) -> Result<Response, Failure> {
-        self.observe(reply.receipt)?;
-        let text = json_line(&json!({ "version": reply.version }));
-        let mut response = ([(header::CONTENT_TYPE, JSON)], text).into_response();
-        if reply.version > 0 {
-            set(&mut response, "etag", format!("\"{}\"", reply.version));
-        }
-        Ok(response)
-    }
+    let nodes: BTreeSet<u32> = sources.iter().map(|(node, _)| *node).collect();
+    let nodes: Vec<String> = nodes.iter().map(u32::to_string).collect();
+    set(response, "annulus-node", nodes.join(", "));
+    let max_us =
+        sources.iter().try_fold(0, |max_us: u64, (_, bound_us)| Some(max_us.max((*bound_us)?)));
+    let text =
+        max_us.map_or_else(|| "unknown".to_owned(), |max_us| max_us.div_ceil(1_000).to_string());
+    set(response, "annulus-staleness-ms", text);
 }
 
 /// Describes an entry with the fields of `kvctl scan`.

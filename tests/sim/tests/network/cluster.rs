@@ -182,6 +182,7 @@ impl Cluster {
             ignores_broken_links: false,
             console_keys: None,
             http_kv: false,
+            http_hosts: Vec::new(),
             target_machine_version: DEFAULT_MACHINE_VERSION,
         };
         let disk = Arc::new(SimDisk::new(Random::seeded(1)).process());

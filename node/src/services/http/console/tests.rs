@@ -126,9 +126,9 @@ fn query_holds_any_key_within_the_limit() {
 fn only_addresses_and_own_names_pass_as_the_host() {
     let info = NodeInfo { addr: "db1.example.net:7400".into(), ..NodeInfo::default() };
     for host in ["localhost:1", "127.0.0.1", "[::1]:7402", "DB1.example.net.:80"] {
-        assert!(is_own_host(host.as_bytes(), &info), "{host}");
+        assert!(is_own_host(host.as_bytes(), &info, &[]), "{host}");
     }
     for host in ["", "example.net", "localhost.example.net", "127.0.0.1.example.net", "a b"] {
-        assert!(!is_own_host(host.as_bytes(), &info), "{host}");
+        assert!(!is_own_host(host.as_bytes(), &info, &[]), "{host}");
     }
 }

@@ -1,9 +1,11 @@
 //! Turns an error into a status code and the JSON that `kvctl` prints.
 //!
-//! Invariant (W4): only 500 and 504 leave it open whether a write was applied.
+//! Invariant (W4): only 500 and 504 leave it open whether this attempt was applied. With a request id, the JSON
+//! describes all attempts.
 
 use annulus_proto::convert::error_of;
 use annulus_runtime::logging::log_failure;
+use annulus_server::request_ids::across_attempts;
 use annulus_text::error::ErrorView;
 use annulus_text::json::json_line;
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
@@ -14,6 +16,8 @@ use tonic::Status;
 use super::{JSON, set};
 
 const CALL: &str = "/v1/kv";
+const REUSED_ID: &str =
+    "this Idempotency-Key was used for another request; send a new one with each write";
 
 #[derive(Debug)]
 pub(super) struct Failure {
@@ -57,15 +61,32 @@ impl From<Status> for Failure {
             };
             *field = parameter.to_owned();
         }
-        // Only the status names the nodes that are unreachable.
-        let message = (error.kind == ErrorKind::NoQuorum).then(|| status.message().to_owned());
+        let message = match error.kind {
+            // Only the status names the nodes that are unreachable.
+            ErrorKind::NoQuorum => Some(status.message().to_owned()),
+            ErrorKind::OpIdReused => Some(REUSED_ID.to_owned()),
+            _ => None,
+        };
         Self { error, status: None, message }
     }
 }
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
+        self.respond(false)
+    }
+}
+
+impl Failure {
+    pub(super) fn respond(mut self, has_request_id: bool) -> Response {
         let status = self.status.unwrap_or_else(|| status_of(&self.error));
+        if has_request_id {
+            self.error = across_attempts(self.error);
+            // An earlier attempt may have had the whole body.
+            if matches!(&self.error.kind, ErrorKind::BadRequest { field, .. } if field == "body") {
+                self.error.may_have_applied = MayHaveApplied::Unknown;
+            }
+        }
         let mut view = ErrorView::of(&self.error);
         if let Some(message) = self.message {
             view.message = message;
@@ -116,6 +137,7 @@ fn status_of(error: &Error) -> StatusCode {
         ErrorKind::Forbidden => StatusCode::FORBIDDEN,
         ErrorKind::HistoryLost => StatusCode::CONFLICT,
         ErrorKind::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
+        ErrorKind::OpIdReused => StatusCode::UNPROCESSABLE_ENTITY,
         ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,
         ErrorKind::Unimplemented => StatusCode::NOT_IMPLEMENTED,
         _ => StatusCode::SERVICE_UNAVAILABLE,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_server::request_ids::id_of_text;
 use annulus_text::consistency::parse_consistency;
 use annulus_text::units::{count_in, parse_duration};
 use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
@@ -18,9 +19,12 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
+use super::condition::Condition;
 use super::failure::Failure;
 
 pub(super) const SESSION: &str = "annulus-session";
+pub(super) const REQUEST_ID: &str = "idempotency-key";
+const MAX_REQUEST_ID_BYTES: usize = 255;
 /// The field of an error about a parameter's name. Fields are logged, so the name itself cannot be the field.
 const QUERY: &str = "query";
 const DEFAULT_PAGE_KEYS: u32 = 1_000;
@@ -32,6 +36,8 @@ pub(super) struct Input {
     pub(super) consistency: Consistency,
     /// Set if the caller keeps a session, and then to `None` if the session is new.
     pub(super) session: Option<Option<SessionToken>>,
+    /// Only a write has one.
+    pub(super) request_id: Option<u128>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -55,20 +61,6 @@ impl Action {
     }
 }
 
-/// `If-Match` or `If-None-Match`. The latter is always `*` for a put, and absent for a delete.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Condition {
-    None,
-    Match(Tag),
-    NoneMatch(Tag),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Tag {
-    Any,
-    Version(u64),
-}
-
 pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Failure> {
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     if !is_read && !matches!(head.method, Method::PUT | Method::DELETE) {
@@ -81,7 +73,8 @@ pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Fai
         Some(key) if !key.is_empty() => Some(decode("key", key)?),
         _ => query.take("key"),
     };
-    let condition = condition_of(&head.headers)?;
+    let condition = Condition::of(&head.headers)?;
+    let has_condition = condition != Condition::default();
     let action = match (&head.method, key) {
         (_, Some(key)) if is_read => Action::Get(key, condition),
         (_, None) if is_read => Action::List(Box::new(scan_of(&mut query)?)),
@@ -102,7 +95,7 @@ pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Fai
             return Err(Error::bad_request("key", message).into());
         }
     };
-    check_headers(&head.headers, &action, condition, has_body)?;
+    check_headers(&head.headers, &action, has_condition, has_body)?;
     let session = single(&head.headers, SESSION)?.map(session_of).transpose()?;
     let mut consistency =
         if session.is_some() { Consistency::Session } else { Consistency::Linearizable };
@@ -111,36 +104,31 @@ pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Fai
     }
     let timeout = query.parsed("timeout", parse_timeout)?.unwrap_or(DEFAULT_DEADLINE);
     query.finish()?;
-    Ok((Input { timeout, consistency, session }, action))
+    let request_id = if is_read { None } else { request_id_of(&head.headers)? };
+    Ok((Input { timeout, consistency, session, request_id }, action))
 }
 
 fn check_headers(
     headers: &HeaderMap,
     action: &Action,
-    condition: Condition,
+    has_condition: bool,
     has_body: bool,
 ) -> Result<(), Error> {
-    let unsupported = match (action, condition) {
-        (Action::Put(..), Condition::NoneMatch(Tag::Version(_))) => {
-            Some(("if-none-match", "must be * in a put, which then requires a missing key"))
-        }
-        (Action::Delete(..), Condition::NoneMatch(_)) => {
-            Some(("if-none-match", "is not allowed in a delete; use If-Match"))
-        }
-        (Action::List(_), Condition::Match(_) | Condition::NoneMatch(_)) => Some((
+    let unsupported = match action {
+        Action::List(_) if has_condition => Some((
             "prefix",
             "cannot be combined with a condition, because a listing has no version",
         )),
         _ if headers.contains_key("if-unmodified-since") => {
             Some(("if-unmodified-since", "is not supported; use If-Match"))
         }
-        (Action::Put(..), _) if headers.contains_key("content-range") => {
+        Action::Put(..) if headers.contains_key("content-range") => {
             Some(("content-range", "is not supported; send the whole value"))
         }
-        (Action::Put(..), _) if is_encoded(headers) => {
+        Action::Put(..) if is_encoded(headers) => {
             Some(("content-encoding", "is not supported; send the bytes to be stored"))
         }
-        (Action::Put(..), _) => None,
+        Action::Put(..) => None,
         _ if has_body => Some(("body", "is only allowed in a put; pass parameters in the URL")),
         _ => None,
     };
@@ -194,32 +182,15 @@ fn session_of(text: &str) -> Result<Option<SessionToken>, Error> {
     SessionToken::decode(&bytes).map(Some).map_err(invalid)
 }
 
-fn condition_of(headers: &HeaderMap) -> Result<Condition, Error> {
-    match (tag_of(headers, "if-match")?, tag_of(headers, "if-none-match")?) {
-        (None, None) => Ok(Condition::None),
-        (Some(tag), None) => Ok(Condition::Match(tag)),
-        (None, Some(tag)) => Ok(Condition::NoneMatch(tag)),
-        (Some(_), Some(_)) => {
-            Err(Error::bad_request("if-none-match", "cannot be combined with If-Match"))
-        }
+fn request_id_of(headers: &HeaderMap) -> Result<Option<u128>, Error> {
+    let Some(text) = single(headers, REQUEST_ID)? else { return Ok(None) };
+    let text = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+    if text.is_empty() || text.len() > MAX_REQUEST_ID_BYTES {
+        let message =
+            format!("must have 1 to {MAX_REQUEST_ID_BYTES} characters; use a random UUID");
+        return Err(Error::bad_request(REQUEST_ID, message));
     }
-}
-
-/// Accepts a version whose quotes a shell has removed, or which a compressing proxy has marked as weak.
-fn tag_of(headers: &HeaderMap, name: &str) -> Result<Option<Tag>, Error> {
-    let Some(text) = single(headers, name)? else { return Ok(None) };
-    if text == "*" {
-        return Ok(Some(Tag::Any));
-    }
-    let text = text.strip_prefix("W/").unwrap_or(text);
-    let digits = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
-    match digits.parse() {
-        Ok(version) if version > 0 => Ok(Some(Tag::Version(version))),
-        _ => Err(Error::bad_request(
-            name,
-            "must be * or one ETag, such as \"12\"; `If-None-Match: *` requires a missing key",
-        )),
-    }
+    Ok(Some(id_of_text(text.as_bytes())))
 }
 
 fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Error> {

@@ -25,7 +25,10 @@ fn any_key_survives_the_path_and_the_query() {
         let key: Bytes = (0..rng.usize(1..20)).map(|_| rng.u8(..)).collect();
         let encoded = percent_encode(&key, NON_ALPHANUMERIC);
         for uri in [format!("/v1/kv/{encoded}"), format!("/v1/kv?key={encoded}")] {
-            assert_eq!(parse("GET", &uri, &[]).unwrap(), Action::Get(key.clone(), Condition::None));
+            assert_eq!(
+                parse("GET", &uri, &[]).unwrap(),
+                Action::Get(key.clone(), Condition::default())
+            );
         }
         let noise: String = (0..12)
             .map(|_| rng.choice("%+&=/?aF0é".chars().collect::<Vec<_>>()).unwrap())
@@ -33,13 +36,13 @@ fn any_key_survives_the_path_and_the_query() {
         drop(parse("GET", &format!("/v1/kv/{noise}"), &[]));
     }
     for (uri, key) in [("/v1/kv/a+b//../c/", "a+b//../c/"), ("/v1/kv?key=a+b%2B", "a b+")] {
-        assert_eq!(parse("GET", uri, &[]).unwrap(), Action::Get(key.into(), Condition::None));
+        assert_eq!(parse("GET", uri, &[]).unwrap(), Action::Get(key.into(), Condition::default()));
     }
 }
 
 #[test]
 fn input_that_cannot_be_obeyed_is_refused_by_name() {
-    let both = [("if-match", "1"), ("if-none-match", "*")];
+    let long_id = "k".repeat(256);
     for (method, uri, headers, expected) in [
         ("POST", "/v1/kv/a", &[][..], "method"),
         ("GET", "/v1/kv/", &[], "key"),
@@ -52,14 +55,14 @@ fn input_that_cannot_be_obeyed_is_refused_by_name() {
         ("PUT", "/v1/kv/a?tll=1s", &[], "query"),
         ("PUT", "/v1/kv/a?ttl=1", &[], "ttl"),
         ("PUT", "/v1/kv/a?ttl=1s&ttl=2s", &[], "query"),
-        ("PUT", "/v1/kv/a", &[("if-match", "\"\"")], "if-match"),
-        ("PUT", "/v1/kv/a", &[("if-match", "\"1\", \"2\"")], "if-match"),
-        ("PUT", "/v1/kv/a", &[("if-none-match", "\"1\"")], "if-none-match"),
-        ("PUT", "/v1/kv/a", &both, "if-none-match"),
+        ("PUT", "/v1/kv/a", &[("if-match", "")], "if-match"),
+        ("PUT", "/v1/kv/a", &[("if-none-match", "\"*\"")], "if-none-match"),
+        ("PUT", "/v1/kv/a", &[(REQUEST_ID, "\"\"")], REQUEST_ID),
+        ("PUT", "/v1/kv/a", &[(REQUEST_ID, &long_id)], REQUEST_ID),
+        ("DELETE", "/v1/kv/a", &[(REQUEST_ID, "a"), (REQUEST_ID, "b")], REQUEST_ID),
         ("PUT", "/v1/kv/a", &[("content-encoding", "gzip")], "content-encoding"),
         ("PUT", "/v1/kv/a", &[("if-unmodified-since", "now")], "if-unmodified-since"),
         ("GET", "/v1/kv?prefix=a", &[("if-none-match", "*")], "prefix"),
-        ("DELETE", "/v1/kv/a", &[("if-none-match", "*")], "if-none-match"),
         ("DELETE", "/v1/kv?prefix=a", &[], "key"),
     ] {
         let kind = parse(method, uri, headers).unwrap_err().error.kind;
@@ -90,6 +93,23 @@ fn an_unknown_outcome_never_gets_the_status_of_a_refusal() {
     assert_eq!(status(Error::refused(ErrorKind::NoQuorum)), 503);
     assert_eq!(status(Error::unknown(ErrorKind::NoQuorum)), 504);
     assert_eq!(status(Error::unknown(ErrorKind::Overloaded)), 504);
+}
+
+#[tokio::test]
+async fn with_a_request_id_only_a_stored_outcome_or_invalid_input_is_not_applied() {
+    for (error, status, applied) in [
+        (Error::refused(ErrorKind::NoQuorum), 503, "unknown"),
+        (Error::refused(ErrorKind::Overloaded), 429, "unknown"),
+        (Error::refused(ErrorKind::Forbidden), 403, "unknown"),
+        (Error::bad_request("body", "is too short"), 400, "unknown"),
+        (Error::refused(ErrorKind::OpIdReused), 422, "no"),
+        (Error::bad_request("ttl", "is too long"), 400, "no"),
+    ] {
+        let (head, body) = Failure::from(error).respond(true).into_parts();
+        let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+        let json: Value = serde_json::from_slice(&body).unwrap();
+        assert_eq!((head.status.as_u16(), &json["may_have_applied"]), (status, &json!(applied)));
+    }
 }
 
 fn chunked(chunks: usize, chunk_bytes: usize, pause_ms: u64) -> Body {
