@@ -119,6 +119,25 @@ class Cluster(GrowingCluster[TightNode]):
 
         self.wait("steady free space", is_steady)
 
+    @contextmanager
+    def capped(self, max_available: dict[int, int]) -> Iterator[None]:
+        """Meanwhile, the filler takes the space that these nodes free beyond their cap."""
+        done = threading.Event()
+
+        def fill() -> None:
+            while not done.wait(0.02):
+                for node, cap in max_available.items():
+                    if (excess := self.nodes[node].available() - cap) > 0:
+                        self.nodes[node].add_space(-excess)
+
+        with ThreadPoolExecutor() as threads:
+            task = threads.submit(fill)
+            try:
+                yield
+            finally:
+                done.set()
+                task.result()
+
     def kill(self, *nodes: int) -> None:
         self.kvctl("settings set down_after_ms 5000 --yes")
         for node in nodes:
@@ -207,13 +226,16 @@ def waiting_repair(engine: str, options: argparse.Namespace, cleanup: ExitStack)
         cluster.init()
     assert "no-headroom" not in cluster.doctor()
     # sled rewrites the large values next to a new key, so the light load alone can take about 20 MiB.
-    cluster.tighten(dict.fromkeys([1, 2, 3], 36 * MIB if engine == "sled" else TIGHT))
+    available = dict.fromkeys([1, 2, 3], 36 * MIB if engine == "sled" else TIGHT)
+    cluster.tighten(available)
     cluster.wait("the advice no-headroom", lambda: "no-headroom" in cluster.doctor(), REPAIR_START_S)
     earlier = cluster.copies()
     with cluster.under_load():
-        cluster.kill(4)
-        cluster.wait_for_shortage()
-        assert not cluster.targets_since(earlier), "a copy has started without space"
+        # sled also shrinks its file under that load, by enough for the repair.
+        with cluster.capped(available if engine == "sled" else {}):
+            cluster.kill(4)
+            cluster.wait_for_shortage()
+            assert not cluster.targets_since(earlier), "a copy has started without space"
         for shortage in cluster.kvctl("rebalance plan")["shortages"]:
             if shortage["purpose"] == "repair":
                 print(f"  node {shortage['node']} lacks {shortage['missing_bytes'] / MIB:.1f} MiB")
