@@ -112,15 +112,18 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
 }
 
 #[tokio::test]
-async fn a_request_id_is_not_echoed_before_the_upgrade_is_finished() {
-    let flags = ["--http-kv", "--unsafe-machine-version=6"].map(str::to_owned).into();
-    let cluster = start_with_shards("http-old", &Layout { flags, ..Layout::default() }, 8).await;
+async fn a_request_id_is_echoed_only_once_the_upgrade_is_finished() {
+    let cluster = crate::upgrade::start(6).await;
     for node in cluster.nodes() {
         let curl = Curl { addr: cluster.http(node), tls: None };
         let written = curl.send("PUT", "/a", "idempotency-key: 1\r\n", &node.to_be_bytes()).await;
         assert_eq!((written.status, written.header("idempotency-key")), (200, ""), "{written:?}");
         assert_eq!(curl.get("/a", "").await.body, node.to_be_bytes());
     }
+    kvctl(&cluster, "upgrade finish --yes").await.json();
+    let curl = Curl { addr: cluster.http(1), tls: None };
+    let written = curl.send("PUT", "/a", "idempotency-key: 1\r\n", b"").await;
+    assert_eq!((written.status, written.header("idempotency-key")), (200, "1"), "{written:?}");
 }
 
 async fn ap_listings_do_not_wait_for_others(survivor: &Curl, listing: &str) {

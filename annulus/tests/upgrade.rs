@@ -20,8 +20,8 @@ use crate::support::{channel, connect, kvctl, program};
 const FAR: Revision = Revision(1 << 40);
 
 /// Starts three nodes with four shards. `max_machine_version` is that of `InitRequest`.
-async fn start(max_machine_version: u32) -> Cluster {
-    let layout = Layout { nodes: 3, ..Layout::default() };
+pub async fn start(max_machine_version: u32) -> Cluster {
+    let layout = Layout { nodes: 3, flags: vec!["--http-kv".to_owned()], ..Layout::default() };
     let mut cluster = Cluster::prepare(program(), "upgrade", &layout).unwrap();
     for node in cluster.nodes() {
         cluster.start_node(node).unwrap();

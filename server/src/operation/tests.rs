@@ -405,5 +405,5 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         }
         assert_eq!(Outcome::decode(Bytes::from(bytes)), Ok(outcome));
     }
-    assert!(Outcome::decode(Bytes::from_static(b"\x17")).is_err());
+    assert!(Outcome::decode(Bytes::from_static(b"\x18")).is_err());
 }
