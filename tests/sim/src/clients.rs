@@ -45,7 +45,12 @@ pub(crate) struct Client {
     /// For each key, the numeric value and version that this client last observed.
     seen: BTreeMap<u64, (u64, Revision)>,
     ttl_key: Option<ttl_key::TtlKey>,
+    request_ids: counter::RequestIds,
     written: u64,
+}
+
+fn has_writers(client: u64) -> bool {
+    client == 2 + TWIN_ID_OFFSET || !client.is_multiple_of(3)
 }
 
 pub(crate) fn key_name(index: u64) -> String {
@@ -81,7 +86,7 @@ pub(crate) async fn keep_connecting(builder: Builder) -> Library {
 impl Client {
     /// Connects to the cluster. Records a violation and returns `None` if no node responds in time.
     pub(crate) async fn connect(world: Arc<World>, id: u64, random: Random) -> Option<Self> {
-        let connecting = workload_client(&world, id, !id.is_multiple_of(3));
+        let connecting = workload_client(&world, id, has_writers(id));
         let Ok(library) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
             let detail = format!("client {id} could not connect to any node");
             world.violation(Violation::new("liveness", detail));
@@ -91,7 +96,16 @@ impl Client {
     }
 
     fn new(world: Arc<World>, id: u64, random: Random, library: Library) -> Self {
-        Self { world, id, random, library, seen: BTreeMap::new(), ttl_key: None, written: 0 }
+        Self {
+            world,
+            id,
+            random,
+            library,
+            seen: BTreeMap::new(),
+            ttl_key: None,
+            request_ids: counter::RequestIds::default(),
+            written: 0,
+        }
     }
 
     /// Runs until `stop` is set, then finishes the operations in flight.

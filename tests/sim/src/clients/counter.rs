@@ -1,8 +1,16 @@
 //! The counter workload. An increment that is applied twice shows up in the sum.
+//!
+//! A client without writers gives every other increment a request id instead. Before it does, it repeats one that was
+//! acknowledged, perhaps several leaders, splits or merges ago.
 
 use std::time::Duration;
 
-use super::{Client, OP_TIMEOUT};
+use annulus_client::{Error, ErrorKind};
+use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
+use annulus_proto::v1::pipeline_call::Call;
+
+use super::{Client, OP_TIMEOUT, has_writers};
 use crate::invariants::Violation;
 use crate::requests::{OpResult, classify_error};
 
@@ -13,15 +21,34 @@ fn counter_name(index: u64) -> String {
     format!("tally-{index}")
 }
 
+/// The increments with request ids of one client.
+#[derive(Default)]
+pub(super) struct RequestIds {
+    increments: u64,
+    /// The counter, id and sum of those that were acknowledged.
+    acknowledged: Vec<(String, u128, i64)>,
+}
+
 impl Client {
     /// Adds 1 to a random counter.
-    pub(super) async fn increment(&self) {
+    pub(super) async fn increment(&mut self) {
+        self.request_ids.increments += 1;
+        let has_id = !has_writers(self.id) && self.request_ids.increments.is_multiple_of(2);
+        if has_id {
+            Box::pin(self.repeat_increment()).await;
+        }
         let name = counter_name(self.random.below(COUNTER_KEYS));
         let prior_sum = self.world.seen.lock().counters.sent(&name);
-        let result = match self.library.incr(name.clone(), 1).deadline(OP_TIMEOUT).await {
-            Ok(counted) => Ok(counted.sum().unwrap_or_default()),
-            Err(error) => Err(classify_error(&error)),
+        let result = if has_id {
+            let id = (u128::from(self.id) << 64) | u128::from(self.request_ids.increments);
+            let result = Box::pin(self.increment_with_id(&name, id)).await;
+            self.request_ids.acknowledged.extend(result.iter().map(|sum| (name.clone(), id, *sum)));
+            result
+        } else {
+            let counted = self.library.incr(name.clone(), 1).deadline(OP_TIMEOUT).await;
+            counted.map(|counted| counted.sum().unwrap_or_default())
         };
+        let result = result.map_err(|error| classify_error(&error));
         match &result {
             Ok(sum) => self.trace(format_args!("{name} incremented to {sum}")),
             Err(result) => self.trace(format_args!("{name} incremented: {result}")),
@@ -38,6 +65,37 @@ impl Client {
         };
         drop(seen);
         self.report(violation);
+    }
+
+    async fn increment_with_id(&self, name: &str, id: u128) -> Result<i64, Error> {
+        let header =
+            v1::RequestHeader { op: Some(v1::OpId::of_request_id(id)), ..Default::default() };
+        let key = name.to_owned().into();
+        let incr = v1::IncrRequest { header: Some(header), key, delta: 1, ..Default::default() };
+        match self.library.forward(Call::Incr(incr), OP_TIMEOUT).await? {
+            Answer::Counted(reply) => Ok(reply.value),
+            other => panic!("an increment was answered with {other:?}"),
+        }
+    }
+
+    async fn repeat_increment(&self) {
+        let acknowledged = &self.request_ids.acknowledged;
+        if acknowledged.is_empty() {
+            return;
+        }
+        let (name, id, first) =
+            &acknowledged[self.random.below(acknowledged.len() as u64) as usize];
+        let again = self.increment_with_id(name, *id).await;
+        self.trace(format_args!(
+            "{name} repeated its increment to {first}: {:?}",
+            again.as_ref().ok()
+        ));
+        let is_wrong = match &again {
+            Ok(sum) => sum != first,
+            Err(error) => error.kind == ErrorKind::OpIdReused,
+        };
+        let detail = || format!("{name}: an increment returned {first}, and its repeat {again:?}");
+        self.report(is_wrong.then(|| Violation::new("W3 exactly once", detail())));
     }
 
     pub(crate) async fn check_counters(&self, limit: Duration) {
