@@ -322,7 +322,7 @@ def check_memory(cluster: WebCluster) -> None:
 
 @contextmanager
 def losing_replies(node_port: int, lost: list[int]) -> Iterator[int]:
-    """Passes requests to a node, but closes the connection instead of answering a write. Logs the lost statuses."""
+    """Passes requests to a node, but closes the connection instead of answering. Logs the statuses of puts."""
 
     class Handler(BaseHTTPRequestHandler):
         def answer(self) -> None:
@@ -348,7 +348,7 @@ def check_nginx(cluster: WebCluster) -> None:
         ports = {"7302": port, "7402": f"{lossy} max_fails=0", "7412": cluster.port + 12, "7422": cluster.port + 22}
         Path("nginx.conf").write_text(re.sub(r"(?<=:)7\d\d2", lambda found: str(ports[found[0]]), text))
         command = ["nginx", "-p", str(Path.cwd()), "-c", "nginx.conf", "-g", "master_process off;"]
-        serve("nginx", command, lambda: fetch(port, "/v1/kv?prefix=") is not None, cleanup, TIMEOUT_S)
+        serve("nginx", command, lambda: fetch(port, "v1/kv?prefix=") is not None, cleanup, TIMEOUT_S)
 
         def count(key: str, has_ids: bool) -> int:
             succeed(port, "PUT", key, b"0")
@@ -367,6 +367,9 @@ def check_nginx(cluster: WebCluster) -> None:
 
         succeed(port, "PUT", "/v1/kv/a//%25", bytes(MIB))
         assert succeed(cluster.port + 2, "GET", "/v1/kv?key=a//%25") == succeed(port, "GET", "/v1/kv/a//%25")
+        # A session names only the shards that have been written.
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(lambda number: succeed(cluster.port + 2, "PUT", f"/v1/kv/{number}", b""), range(3000)))
         session = call(port, "GET", "/v1/kv?prefix=&keys_only", None, {"Annulus-Session": "new"})[0]
         header = session.headers["Annulus-Session"]
         assert len(header) > 16 * 1024, len(header)
