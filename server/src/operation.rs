@@ -80,7 +80,7 @@ use crate::writers::OpId;
 /// Upper bound on the encoded size of an operation without its [`Operation::payload_bytes`].
 const MAX_FIXED_BYTES: usize = 40;
 
-/// What makes a mutation take effect once (W3).
+/// The id by which a shard recognises a repeated mutation (W3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Identity {
     Writer(OpId),

@@ -27,7 +27,7 @@ enum Tags {
     Versions(Vec<u64>),
 }
 
-/// What one call of the `Kv` service can require of a key.
+/// The state of a key that one call of the `Kv` service can require.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Expect {
     Anything,
@@ -64,7 +64,10 @@ impl Condition {
     /// An expectation under which the condition holds. It is the only one, unless the condition has several ETags or
     /// excludes versions.
     pub(super) fn first_expectation(&self) -> Expect {
-        let excluded = self.if_none_match.as_ref().filter(|it| **it != Tags::Versions(Vec::new()));
+        let excluded = match &self.if_none_match {
+            Some(Tags::Versions(versions)) if versions.is_empty() => None,
+            tags => tags.as_ref(),
+        };
         match (&self.if_match, excluded) {
             (None, None) => Expect::Anything,
             (None, Some(_)) => Expect::Absent,
@@ -95,7 +98,11 @@ fn parse(text: &str) -> Option<Tags> {
     let mut versions = Vec::new();
     loop {
         let (tag, after) = split_tag(rest)?;
-        versions.extend(tag.parse::<u64>().ok().filter(|it| (1..UNREACHABLE_VERSION).contains(it)));
+        if let Ok(version) = tag.parse::<u64>()
+            && (1..UNREACHABLE_VERSION).contains(&version)
+        {
+            versions.push(version);
+        }
         if after.is_empty() {
             return Some(Tags::Versions(versions));
         }
