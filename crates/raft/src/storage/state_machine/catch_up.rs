@@ -3,7 +3,8 @@
 //! A paced copy is slow, so it leaves a long backlog. At full speed, that backlog would take most of a small node's CPU
 //! time from the groups that the node already serves.
 //!
-//! Invariant: a voter is never paced, and any other replica for at most [`MAX_PACED_TIME`], so it always catches up.
+//! Invariant: a replica is paced for at most [`MAX_PACED_TIME`], so it always catches up. Once it is promoted, it pays
+//! only for the run of entries that it had begun.
 
 use std::time::Duration;
 
