@@ -198,7 +198,12 @@ impl Replicas {
                 let Some(group) = host.group(id).filter(|group| group.status().lease_valid) else {
                     continue;
                 };
-                propose_shards(&table, &missing, &group).await;
+                // A new group starts at version 1, whose writer ids can collide, so it must not serve calls yet.
+                if let Some(version) = host.cluster_version()
+                    && group.upgrade_version(version, || Ok(())).await.is_ok()
+                {
+                    propose_shards(&table, &missing, &group).await;
+                }
             }
             if all_exist {
                 pause = Duration::from_millis(500);

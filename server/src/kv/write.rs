@@ -113,7 +113,7 @@ impl Serving {
             return Ok(());
         }
         // A new or deposed leader may not have applied the upgrade, and must not say that the call is impossible.
-        let is_current = group.read_grant_now().is_some() && group.machine_version() < required;
+        let is_current = group.can_grant_reads() && group.machine_version() < required;
         let role = if is_current { Role::Leader } else { Role::Follower };
         Err(version_error(required, role, self.host.cluster_version()))
     }

@@ -65,7 +65,9 @@ impl Group {
         (is_valid && is_applied).then(|| self.granted(ServedBy::Lease, vote.term))
     }
 
-    pub(crate) fn can_grant_reads(&self) -> bool {
+    /// Whether this replica has a valid lease, and has therefore applied everything that earlier leaders committed.
+    #[must_use]
+    pub fn can_grant_reads(&self) -> bool {
         self.check_trusted().is_ok() && self.replica.lease.is_valid(self.env.clock.boot())
     }
 
