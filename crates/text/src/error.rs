@@ -42,6 +42,18 @@ impl ErrorView {
             own: kind_fields(&error.kind),
         }
     }
+
+    /// Adds the fields of `details`.
+    pub fn with(self, details: impl Serialize) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Document<T> {
+            #[serde(flatten)]
+            view: ErrorView,
+            #[serde(flatten)]
+            details: T,
+        }
+        Document { view: self, details }
+    }
 }
 
 /// The JSON fields specific to `kind`. A missing node or version is null, and an unknown staleness bound is omitted.

@@ -13,7 +13,6 @@ pub mod auth;
 pub mod autoscale;
 pub mod backup;
 pub mod batch;
-mod batch_file;
 pub mod bench;
 mod can_stop;
 pub mod change;

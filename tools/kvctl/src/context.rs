@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use annulus_client::{Builder, Client, Error, ErrorKind, Explainer};
 use annulus_runtime::Clock;
+use annulus_text::encoding::Encoding;
 use bytes::Bytes;
 use tokio::sync::OnceCell;
 
@@ -14,7 +15,6 @@ use crate::credentials::Credentials;
 use crate::errors::nothing_applied;
 use crate::options::Global;
 use crate::output::{Format, notice};
-use crate::values::Encoding;
 
 /// Client calls time out up to this much earlier than the command. The client's error, which knows whether the
 /// operation was applied, then arrives before the command's own timeout.
@@ -158,7 +158,7 @@ impl Context {
 
     /// Decodes a value argument, unless the value came from standard input.
     pub fn value(&self, argument: &str) -> Result<Bytes, Error> {
-        self.input.clone().map_or_else(|| self.encoding.decode("value", argument), Ok)
+        Ok(self.input.clone().map_or_else(|| self.encoding.decode("value", argument), Ok)?)
     }
 
     /// The timeout for a call that starts now.

@@ -277,16 +277,9 @@ fn document(error: &Error) -> String {
 }
 
 fn document_with(error: &Error, message: String, details: impl Serialize) -> String {
-    #[derive(Serialize)]
-    struct Document<T> {
-        #[serde(flatten)]
-        view: ErrorView,
-        #[serde(flatten)]
-        details: T,
-    }
     let mut view = view_of(error);
     view.message = message;
-    json_line(&Document { view, details })
+    json_line(&view.with(details))
 }
 
 fn view_of(error: &Error) -> ErrorView {

@@ -35,7 +35,6 @@ mod suggest;
 #[cfg(test)]
 mod testing;
 mod transfer;
-mod values;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;

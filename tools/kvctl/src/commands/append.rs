@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use annulus_client::{Error, MayHaveApplied};
 use annulus_text::json::BytesField;
+use annulus_text::receipt::ReceiptView;
 use annulus_text::units::parse_duration;
 use clap::Args;
 use serde::Serialize;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use crate::context::Context;
 use crate::options::WriteOptions;
 use crate::output::{Answer, Format};
-use crate::receipt::ReceiptView;
 use crate::session::CommandSession;
 
 pub const HELP: &str = "\

@@ -15,6 +15,7 @@ use annulus_client::{Admin, Error};
 use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Clock;
+use annulus_text::encoding::Encoding;
 use annulus_text::table::commas;
 
 pub use self::args::{Auth, HELP};
@@ -25,7 +26,6 @@ use crate::context::Context;
 use crate::errors::{exit_code, nothing_applied};
 use crate::exit;
 use crate::output::Answer;
-use crate::values::Encoding;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -5,20 +5,20 @@
 use std::path::PathBuf;
 
 use annulus_client::{Batch as Call, BatchWritten, Error, ErrorKind, MayHaveApplied, Session};
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
+use annulus_text::receipt::ReceiptView;
+use annulus_text::steps::{Step, error_at, parse};
 use annulus_text::table::{Table, numbers, words};
 use annulus_types::routing_key;
 use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 
-use crate::commands::batch_file::{Step, error_at, parse};
 use crate::context::Context;
 use crate::options::WriteOptions;
 use crate::output::{Answer, Format};
-use crate::receipt::ReceiptView;
 use crate::session::CommandSession;
-use crate::values::Encoding;
 
 pub const HELP: &str = "\
 FILE holds one JSON object per line, or a JSON array of objects. \"op\" (case-insensitive) is one of:
@@ -126,7 +126,8 @@ fn call(session: &Session, lines: &[(usize, Step)]) -> Result<Call, Error> {
             Step::ExpectPresent(key) => batch.expect_present(key),
             Step::ExpectVersion(key, version) => batch.expect_version(key, version),
             Step::PutKeepTtl(..) | Step::Incr { .. } => {
-                return Err(error_at(line, "\"incr\" and \"keep_ttl\" need `kvctl txn -f FILE`"));
+                let why = "\"incr\" and \"keep_ttl\" need `kvctl txn -f FILE`";
+                return Err(error_at(line, why).into());
             }
         })
     })

@@ -10,6 +10,7 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind, KeyCount, KeyRange};
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
+use annulus_text::encoding::Encoding;
 use annulus_transfer::{Connection, check_standby, is_standby};
 use annulus_types::reserved::RESTORE_MARKER;
 use annulus_types::{MayHaveApplied, Receipt, Revision};
@@ -26,7 +27,6 @@ use crate::output::{Answer, Format};
 use crate::receipt::write_view;
 use crate::session::CommandSession;
 use crate::transfer::connect;
-use crate::values::Encoding;
 
 pub const HELP: &str = "\
 For a prefix or range, the command counts the keys and asks first. Keys written after the count survive.

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Error, Found};
+use annulus_text::encoding::{Encoding, invisible_chars};
 use annulus_text::json::BytesField;
+use annulus_text::receipt::ReceiptView;
 use annulus_types::{Consistency, MayHaveApplied, Receipt, Revision};
 use bytes::Bytes;
 use clap::Args;
@@ -17,9 +19,7 @@ use crate::context::Context;
 use crate::exit;
 use crate::options::parse_consistency;
 use crate::output::{Answer, Format};
-use crate::receipt::ReceiptView;
 use crate::session::CommandSession;
-use crate::values::{Encoding, invisible_chars};
 
 pub const HELP: &str = "\
 Examples:

@@ -2,6 +2,7 @@
 
 use annulus_client::Error;
 use annulus_proto::v1;
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_text::units::count_in;
@@ -10,7 +11,6 @@ use serde::Serialize;
 
 use crate::context::Context;
 use crate::output::Answer;
-use crate::values::Encoding;
 
 pub const HELP: &str = "\
 Rates are estimated from samples of the last few seconds. Scans are not counted. With access control, the

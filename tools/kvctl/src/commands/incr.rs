@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use annulus_client::{Consistency, Counted, Error, IncrResult, MayHaveApplied};
+use annulus_text::encoding::invisible_chars;
 use annulus_text::json::BytesField;
+use annulus_text::receipt::ReceiptView;
 use annulus_text::units::{count_in, parse_duration};
 use bytes::Bytes;
 use clap::Args;
@@ -16,9 +18,7 @@ use crate::context::Context;
 use crate::exit;
 use crate::options::WriteOptions;
 use crate::output::{Answer, Format};
-use crate::receipt::ReceiptView;
 use crate::session::CommandSession;
-use crate::values::invisible_chars;
 
 pub const HELP: &str = "\
 The value must be a signed 64-bit integer in decimal. A missing key counts as 0.

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use annulus_client::{Client, Error, LeaseId, LeaseStatus, ListedLease};
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, numbers, or_dash, pairs, words};
 use annulus_text::units::parse_duration;
@@ -16,7 +17,6 @@ use serde::Serialize;
 use crate::context::Context;
 use crate::exit;
 use crate::output::{Answer, Format, print};
-use crate::values::Encoding;
 
 pub const HELP: &str = r#"Examples:
   LEASE=$(kvctl lease grant --ttl 10s -o value)

@@ -4,6 +4,7 @@
 //! longer known. Every failure of the lookup exits with 4 too, because 3 and 5 would mean that nothing was applied.
 
 use annulus_client::{Error, OpIdText, OpReport, OpState};
+use annulus_text::receipt::ReceiptView;
 use annulus_text::table::pairs;
 use annulus_types::MayHaveApplied;
 use clap::{Args, Subcommand};
@@ -12,7 +13,6 @@ use serde::Serialize;
 use crate::context::Context;
 use crate::exit;
 use crate::output::{Answer, Format};
-use crate::receipt::ReceiptView;
 
 pub const HELP: &str = "Example:\n  kvctl op status ID";
 

@@ -8,6 +8,7 @@ mod preview;
 use annulus_client::Error;
 use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_text::units::{count_in, human_bytes};
@@ -27,7 +28,6 @@ use crate::exit;
 use crate::options::parse_size;
 use crate::output::{Answer, Format};
 use crate::transfer::{connect, lines};
-use crate::values::Encoding;
 
 pub const HELP: &str = "\
 At a limit, puts, increments and appends under the prefix are refused, and kvctl exits with 3. Reads and deletes

@@ -9,7 +9,9 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use annulus_client::{Consistency, Error, KeyRange, MayHaveApplied, Receipt, ScanEntry};
+use annulus_text::encoding::Encoding;
 use annulus_text::json::{BytesField, json_line};
+use annulus_text::receipt::ReceiptView;
 use annulus_text::table::{Table, numbers, or_dash, words};
 use annulus_text::units::count_in;
 use annulus_transfer::files::io_error;
@@ -22,9 +24,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::options::parse_consistency;
 use crate::output::{Answer, Format};
-use crate::receipt::ReceiptView;
 use crate::session::CommandSession;
-use crate::values::Encoding;
 
 pub const SCAN_HELP: &str = "\
 A key that exists throughout the scan is listed exactly once; a scan is not a snapshot. A prefix with a

@@ -2,23 +2,17 @@
 //!
 //! The whole file is checked before anything is sent. Errors about one operation name its line.
 
-use std::collections::BTreeMap;
-
 use annulus_client::{Committed, Error, MayHaveApplied, Txn as Call, TxnError};
-use annulus_text::json::BytesField;
+use annulus_text::steps::Step;
 use annulus_text::table::{Table, numbers, or_dash, words};
-use annulus_types::limits::{MAX_TTL_MS, TXN_KEYS, VALUE_BYTES};
+use annulus_text::txn::{Cause, TxnFile};
 use clap::Args;
-use serde::Serialize;
 
 use crate::commands::batch::Batch;
-use crate::commands::batch_file::{Step, error_at, parse};
 use crate::context::Context;
 use crate::errors;
 use crate::output::Answer;
-use crate::receipt::ReceiptView;
 use crate::session::CommandSession;
-use crate::values::Encoding;
 
 pub const HELP: &str = r#"FILE holds one JSON object per line, or a JSON array of objects. "op" is one of:
   put             set "key" to "value"; add "ttl": "30s", or "keep_ttl": true to keep its TTL or lease
@@ -48,98 +42,21 @@ pub struct Txn {
     pub results: bool,
 }
 
-/// JSON output of `txn`.
-#[derive(Debug, Serialize)]
-struct TxnView {
-    keys: Vec<ChangedKeyView>,
-    receipts: Vec<ReceiptView>,
-}
-
-#[derive(Debug, Serialize)]
-struct ChangedKeyView {
-    #[serde(flatten)]
-    key: BytesField,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    existed: Option<bool>,
-    /// The sum of an increment.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<i64>,
-}
-
-/// The additional fields in the JSON error of a failed condition or increment.
-#[derive(Debug, Serialize)]
-struct FailedStepView {
-    reason: &'static str,
-    line: usize,
-    #[serde(flatten)]
-    key: BytesField,
-    /// The unchanged number of an increment that is out of bounds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<i64>,
-}
-
 pub async fn txn(context: &Context, args: &Txn) -> Result<Answer, Error> {
-    let lines = parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
-    let (changes, guards): (Vec<_>, Vec<_>) = lines.into_iter().partition(|(_, it)| it.is_change());
-    check(&changes, &guards, context.encoding)?;
+    let file = TxnFile::parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
     let fence = args.batch.write.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.batch.write.session.as_deref()).await?;
-    let steps = changes.iter().chain(&guards).map(|(_, step)| step.clone());
-    let mut call = steps.fold(stored.txn(fence), add).deadline(context.mutation_budget());
+    let mut call = file.steps().fold(stored.txn(fence), add).deadline(context.mutation_budget());
     if args.results {
         call = call.results();
     }
     match call.await {
         Ok(committed) => {
             stored.save(MayHaveApplied::Yes).await?;
-            Ok(commit_answer(context, &changes, &committed))
+            Ok(commit_answer(context, &file, &committed))
         }
-        Err(error) => {
-            failure_answer(context, &changes, &guards, &error).ok_or_else(|| error.into())
-        }
+        Err(error) => failure_answer(context, &file, &error).ok_or_else(|| error.into()),
     }
-}
-
-/// Repeats the checks of the client and the nodes, which know nothing about lines.
-fn check(
-    changes: &[(usize, Step)],
-    guards: &[(usize, Step)],
-    encoding: Encoding,
-) -> Result<(), Error> {
-    if changes.is_empty() {
-        let why =
-            "must have at least one put, delete or incr; to only read, use `kvctl get --atomic`";
-        return Err(Error::bad_request("file", why));
-    }
-    for (steps, name) in [(changes, "changes"), (guards, "conditions")] {
-        if let Some((line, _)) = steps.get(TXN_KEYS) {
-            let why =
-                format!("a transaction may have at most {TXN_KEYS} {name}, got {}", steps.len());
-            return Err(error_at(*line, &why));
-        }
-    }
-    let mut seen = BTreeMap::new();
-    for (line, step) in changes {
-        let why = match (step, seen.insert(step.key(), line)) {
-            (_, Some(first)) => {
-                format!("is already changed on line {first}; combine the two changes")
-            }
-            (Step::Put(_, value, _) | Step::PutKeepTtl(_, value), _)
-                if value.len() > VALUE_BYTES =>
-            {
-                format!("has a value of {} bytes, but the limit is {VALUE_BYTES}", value.len())
-            }
-            (Step::Put(_, _, Some(ttl)), _) if ttl.as_millis() > MAX_TTL_MS.into() => {
-                "has a TTL above the limit of 100 years".to_owned()
-            }
-            (Step::Incr { min: Some(min), max: Some(max), .. }, _) if min > max => {
-                format!("has a \"min\" of {min}, which is above its \"max\" of {max}")
-            }
-            _ => continue,
-        };
-        return Err(error_at(*line, &format!("{} {why}", step.name(encoding))));
-    }
-    Ok(())
 }
 
 fn add(txn: Call, step: Step) -> Call {
@@ -155,19 +72,14 @@ fn add(txn: Call, step: Step) -> Call {
     }
 }
 
-fn commit_answer(context: &Context, changes: &[(usize, Step)], committed: &Committed) -> Answer {
-    let keys = changes.iter().enumerate().map(|(index, (_, step))| ChangedKeyView {
-        key: BytesField::new("key", step.key()),
-        existed: committed.results.get(index).map(|result| result.existed),
-        value: committed.results.get(index).and_then(|result| result.value),
-    });
-    let receipts = committed.receipts.iter().map(ReceiptView::from).collect();
-    Answer::one(context.format, &TxnView { keys: keys.collect(), receipts }, |_| {
+fn commit_answer(context: &Context, file: &TxnFile, committed: &Committed) -> Answer {
+    let results = committed.results.iter().map(|result| (result.existed, result.value));
+    Answer::one(context.format, &file.committed(results, &committed.receipts), |_| {
         if committed.results.is_empty() {
             return "committed\n".to_owned();
         }
         let mut table = Table::new([words("key"), words("existed"), numbers("sum")]);
-        for ((_, step), result) in changes.iter().zip(&committed.results) {
+        for ((_, step), result) in file.changes.iter().zip(&committed.results) {
             let existed = if result.existed { "yes" } else { "no" }.to_owned();
             table.row([context.encoding.cell(step.key()).0, existed, or_dash(result.value)]);
         }
@@ -176,31 +88,13 @@ fn commit_answer(context: &Context, changes: &[(usize, Step)], committed: &Commi
 }
 
 /// Describes a failed condition or increment. Returns `None` for any other error.
-fn failure_answer(
-    context: &Context,
-    changes: &[(usize, Step)],
-    guards: &[(usize, Step)],
-    error: &TxnError,
-) -> Option<Answer> {
-    let ((line, step), reason, value, why) = match *error {
-        TxnError::Guard { index, version, .. } => {
-            let why = match version.0 {
-                0 => "is absent and fails its condition".to_owned(),
-                version => format!("is at version {version} and fails its condition"),
-            };
-            (guards.get(index)?, "guard", None, why)
-        }
-        TxnError::OutOfBounds { index, value, .. } => {
-            let why = format!("is {value}, so the sum would be out of bounds");
-            (changes.get(index)?, "out_of_bounds", Some(value), why)
-        }
-        TxnError::NotANumber { index, .. } => {
-            (changes.get(index)?, "not_a_number", None, "does not hold a 64-bit integer".to_owned())
-        }
+fn failure_answer(context: &Context, file: &TxnFile, error: &TxnError) -> Option<Answer> {
+    let (index, cause) = match *error {
+        TxnError::Guard { index, version, .. } => (index, Cause::Guard { version: version.0 }),
+        TxnError::OutOfBounds { index, value, .. } => (index, Cause::OutOfBounds { value }),
+        TxnError::NotANumber { index, .. } => (index, Cause::NotANumber),
         _ => return None,
     };
-    let message = format!("line {line}: {} {why}", step.name(context.encoding));
-    let view =
-        FailedStepView { reason, line: *line, key: BytesField::new("key", step.key()), value };
+    let (message, view) = file.failed(index, cause)?;
     Some(errors::refusal(&error.clone().into(), context.format, message, view))
 }

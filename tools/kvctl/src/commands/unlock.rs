@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use annulus_client::{Error, LeaseId, LockStatus};
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
 use annulus_types::token_of;
 use bytes::Bytes;
@@ -16,7 +17,6 @@ use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::exit;
 use crate::output::{Answer, Format};
-use crate::values::Encoding;
 
 pub const HELP: &str = "\
 The command revokes the holder's lease, which also deletes the lease's other keys. The holder's fenced writes

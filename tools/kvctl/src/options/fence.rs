@@ -1,10 +1,9 @@
 //! The `--fence` option of the commands that write keys.
 
 use annulus_client::Error;
+use annulus_text::encoding::Encoding;
 use annulus_types::{Fence, Revision};
 use clap::Args;
-
-use crate::values::Encoding;
 
 #[derive(Debug, Args)]
 pub struct FenceOption {

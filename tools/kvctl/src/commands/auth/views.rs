@@ -4,13 +4,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_auth::{ADMIN, MONITOR, OPERATOR};
 use annulus_proto::v1;
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
 use serde::Serialize;
 
 use super::privileged;
 use crate::output::{Answer, Format};
-use crate::values::Encoding;
 
 /// The end of the year 9999, which is the last time that RFC 3339 can express.
 const MAX_PRINTED_S: u64 = 253_402_300_799;

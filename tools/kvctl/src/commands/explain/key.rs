@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use annulus_client::Error;
+use annulus_text::encoding::Encoding;
 use annulus_text::json::BytesField;
 use annulus_text::table::{commas, or_dash, pairs};
 use annulus_types::{
@@ -17,7 +18,6 @@ use serde::Serialize;
 
 use crate::context::Context;
 use crate::output::Answer;
-use crate::values::Encoding;
 
 #[derive(Debug, Args)]
 pub struct ExplainKey {

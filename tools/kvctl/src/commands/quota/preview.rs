@@ -4,10 +4,9 @@
 //! command without `--yes`, and in the result. A partial measurement is never presented as the whole loss.
 
 use annulus_proto::v1;
+use annulus_text::encoding::{Encoding, invisible_chars};
 use annulus_text::units::{counted, human_bytes};
 use annulus_transfer::usage::{Amount, limits_text, loss_text};
-
-use crate::values::{Encoding, invisible_chars};
 
 /// A cache with room for fewer keys per group can lose a large part of them to one round of eviction.
 const FEW_KEYS_PER_GROUP: u64 = 10;

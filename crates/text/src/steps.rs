@@ -1,26 +1,33 @@
-//! Parses the files of `batch` and `txn`: JSON objects one after another, usually one per line, or arrays of them.
+//! Parses the files of batches and transactions: JSON objects one after another, usually one per line, or arrays of
+//! them.
 //!
 //! serde_json parses each object. This module walks the text between the objects, so that every operation keeps the
 //! line on which it starts. Unknown and duplicate fields are errors, because ignoring one could drop a condition.
+//!
+//! Invariant: nodes parse what clients send, so no input may take many times its size in memory.
 
+use std::fmt;
 use std::time::Duration;
 
-use annulus_client::{Error, Revision};
-use annulus_text::decode::{decode_text, with_lf};
-use annulus_text::units::parse_duration;
+use annulus_types::limits::TXN_KEYS;
+use annulus_types::{Error, Revision};
 use bytes::Bytes;
-use serde::de::IntoDeserializer as _;
+use serde::de::{IntoDeserializer as _, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::values::Encoding;
+use crate::decode::{decode_text, with_lf};
+use crate::encoding::Encoding;
+use crate::units::parse_duration;
 
 const FORMAT_HINT: &str = r#"; write one JSON object per line, such as {"op": "delete", "key": "k"}, or an array of them"#;
 const QUOTES_HINT: &str = "; replace the typographic quotes with straight ones (\")";
+/// Ends the parsing early. It is well above the limits, so that their errors can usually say how many steps there are.
+const MAX_STEPS: usize = 10 * TXN_KEYS;
 
 /// One change or condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub enum Step {
     Put(Bytes, Bytes, Option<Duration>),
     PutKeepTtl(Bytes, Bytes),
     Delete(Bytes),
@@ -31,7 +38,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    pub(super) fn key(&self) -> &Bytes {
+    pub fn key(&self) -> &Bytes {
         match self {
             Self::Put(key, ..)
             | Self::PutKeepTtl(key, _)
@@ -44,11 +51,11 @@ impl Step {
     }
 
     /// Names the key in a message.
-    pub(super) fn name(&self, encoding: Encoding) -> String {
+    pub fn name(&self, encoding: Encoding) -> String {
         format!("the key \"{}\"", encoding.cell(self.key()).0)
     }
 
-    pub(super) fn is_change(&self) -> bool {
+    pub fn is_change(&self) -> bool {
         !matches!(self, Self::ExpectAbsent(_) | Self::ExpectPresent(_) | Self::ExpectVersion(..))
     }
 }
@@ -64,9 +71,9 @@ struct Record {
     ttl: Option<String>,
     keep_ttl: Option<bool>,
     version: Option<u64>,
-    by: Option<Value>,
-    min: Option<Value>,
-    max: Option<Value>,
+    by: Option<Scalar>,
+    min: Option<Scalar>,
+    max: Option<Scalar>,
 }
 
 #[derive(Deserialize)]
@@ -80,14 +87,49 @@ enum RecordOp {
     ExpectVersion,
 }
 
+/// A JSON value other than an array or an object.
+struct Scalar(Value);
+
+impl<'de> Deserialize<'de> for Scalar {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_any(ScalarVisitor).map(Self)
+    }
+}
+
+struct ScalarVisitor;
+
+impl Visitor<'_> for ScalarVisitor {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a number")
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Value, E> {
+        Ok(text.into())
+    }
+}
+
 fn op_in_any_case<'de, D: Deserializer<'de>>(input: D) -> Result<RecordOp, D::Error> {
     RecordOp::deserialize(String::deserialize(input)?.to_ascii_lowercase().into_deserializer())
 }
 
-fn integer(field: &str, number: Option<Value>) -> Result<Option<i64>, Error> {
+fn integer(field: &str, number: Option<Scalar>) -> Result<Option<i64>, Error> {
     let invalid =
         || Error::bad_request(field, "must be a 64-bit integer without quotes or decimals");
-    number.map(|number| number.as_i64().ok_or_else(invalid)).transpose()
+    number.map(|number| number.0.as_i64().ok_or_else(invalid)).transpose()
 }
 
 impl Record {
@@ -137,7 +179,7 @@ impl Record {
 }
 
 /// Parses a file into steps, each with the line on which it starts.
-pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)>, Error> {
+pub fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)>, Error> {
     let text = decode_text(file).map_err(|error| Error::bad_request("file", error.to_string()))?;
     let text = with_lf(&text);
     let mut parser = Parser { rest: &text, line: 1, column: 1, encoding, steps: Vec::new() };
@@ -149,14 +191,22 @@ pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)
 
 /// Parses an operation in the array form `["delete", "k"]`, which older releases accept. Also returns its length.
 fn positional(text: &str) -> Option<(Record, usize)> {
-    let mut arrays = serde_json::Deserializer::from_str(text).into_iter::<Vec<Value>>();
-    let fields = arrays.next()?.ok().filter(|fields| fields.len() <= 4)?;
-    let third = if fields.first()? == "expect_version" { "version" } else { "value" };
-    let object = ["op", "key", third, "ttl"].into_iter().zip(fields).collect();
+    #[derive(Deserialize)]
+    struct Fields(
+        String,
+        String,
+        #[serde(default)] Option<Scalar>,
+        #[serde(default)] Option<String>,
+    );
+
+    let mut arrays = serde_json::Deserializer::from_str(text).into_iter();
+    let Fields(op, key, third, ttl) = arrays.next()?.ok()?;
+    let name = if op == "expect_version" { "version" } else { "value" };
+    let object = json!({"op": op, "key": key, name: third.map(|it| it.0), "ttl": ttl});
     Some((serde_json::from_value(object).ok()?, arrays.byte_offset()))
 }
 
-pub(super) fn error_at(line: usize, why: &str) -> Error {
+pub fn error_at(line: usize, why: &str) -> Error {
     Error::bad_request("file", format!("line {line}: {why}"))
 }
 
@@ -214,6 +264,12 @@ impl Parser<'_> {
     }
 
     fn push(&mut self, record: Record, bytes: usize) -> Result<(), Error> {
+        if self.steps.len() == MAX_STEPS {
+            let why = format!(
+                "there are over {MAX_STEPS} operations, but the limit is {TXN_KEYS} changes and {TXN_KEYS} conditions"
+            );
+            return Err(error_at(self.line, &why));
+        }
         let step = record.into_step(self.encoding);
         // A whole array may be on one line, so the line alone does not identify the operation.
         let number = self.steps.len() + 1;
@@ -252,10 +308,24 @@ impl Parser<'_> {
 
 #[cfg(test)]
 mod tests {
-    use annulus_runtime::Random;
-    use serde_json::json;
+    use std::cell::RefCell;
+
+    use fastrand::Rng;
 
     use super::*;
+
+    /// A generator that several closures can share.
+    struct Random(RefCell<Rng>);
+
+    impl Random {
+        fn seeded(seed: u64) -> Self {
+            Self(RefCell::new(Rng::with_seed(seed)))
+        }
+
+        fn below(&self, limit: u64) -> u64 {
+            self.0.borrow_mut().u64(..limit)
+        }
+    }
 
     fn pick<T: Clone>(random: &Random, choices: &[T]) -> T {
         choices[random.below(choices.len() as u64) as usize].clone()
@@ -265,10 +335,11 @@ mod tests {
     fn random_step(random: &Random) -> (Step, Value) {
         let letters: Vec<char> = "aZ \r\n\"\\[]{},“ë🦀\u{feff}\u{2028}".chars().collect();
         let text = || (0..=random.below(6)).map(|_| pick(random, &letters)).collect::<String>();
-        let (key, value, version) = (text(), text(), random.u64());
+        let (key, value, version) = (text(), text(), random.below(u64::MAX));
         let bytes = || Bytes::from(key.clone());
         let put = |ttl| Step::Put(bytes(), value.clone().into(), ttl);
-        let number = || pick(random, &[i64::MIN, 0, i64::MAX, random.u64().cast_signed()]);
+        let number =
+            || pick(random, &[i64::MIN, 0, i64::MAX, random.below(u64::MAX).cast_signed()]);
         let bound = || pick(random, &[None, Some(number())]);
         let (by, min, max) = (number(), bound(), bound());
         let incr = |min, max| Step::Incr { key: bytes(), by, min, max };
@@ -306,6 +377,19 @@ mod tests {
                 let parsed = parse(changed.to_string().as_bytes(), Encoding::Text);
                 assert_eq!(parsed == Ok(vec![(1, step.clone())]), changed == object, "{changed}");
             }
+        }
+    }
+
+    #[test]
+    fn input_that_would_take_much_memory_is_refused_early() {
+        let zeros = format!("[{}", "0,".repeat(100));
+        for (file, expected) in [
+            (r#"["delete","k"]"#.repeat(MAX_STEPS + 1), "over 10000 operations"),
+            (format!(r#"{{"op": "incr", "key": "k", "by": {zeros}"#), "expected a number"),
+            (format!(r#"["put", "k", {zeros}"#), "expected an object at column 2"),
+        ] {
+            let error = parse(file.as_bytes(), Encoding::Text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 

@@ -4,8 +4,7 @@
 //! could address the wrong key. Every failure is a [`BadRequest`](annulus_types::ErrorKind). Decoding
 //! happens before anything is sent.
 
-use annulus_client::Error;
-use annulus_types::limits;
+use annulus_types::{Error, limits};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 
