@@ -257,17 +257,22 @@ async fn key_browser_and_http_api_have_exactly_the_rights_of_their_user() {
 }
 
 async fn http_api_checks_rights(users: [&Viewer; 3]) {
-    for (method, path, expected) in [
-        ("GET", "/shop/cart", [401, 403, 200]),
-        ("GET", "/payroll", [401, 403, 403]),
-        ("GET", "?prefix=shop/", [401, 403, 200]),
-        ("GET", "?prefix=", [401, 403, 403]),
-        ("PUT", "/shop/cart", [401, 403, 403]),
-        ("DELETE", "/shop/cart", [401, 403, 403]),
+    for (method, path, body, expected) in [
+        ("GET", "kv/shop/cart", "", [401, 403, 200]),
+        ("GET", "kv/payroll", "", [401, 403, 403]),
+        ("GET", "kv?prefix=shop/", "", [401, 403, 200]),
+        ("GET", "kv?prefix=", "", [401, 403, 403]),
+        ("PUT", "kv/shop/cart", "", [401, 403, 403]),
+        ("PATCH", "kv/shop/cart?ttl=1s", "", [401, 403, 403]),
+        ("DELETE", "kv/shop/cart", "", [401, 403, 403]),
+        ("POST", "txn", r#"{"op": "delete", "key": "shop/cart"}"#, [401, 403, 403]),
+        ("POST", "watch", r#"{"prefix": "shop/"}"#, [401, 403, 200]),
+        ("POST", "watch", r#"{"key": "payroll"}"#, [401, 403, 403]),
+        ("POST", "lock/shop/lock?ttl=1s", "", [401, 403, 403]),
     ] {
         for (user, status) in users.iter().zip(expected) {
             let curl = Curl { addr: user.addr.clone(), tls: user.tls.clone() };
-            let reply = curl.send(method, path, &user.headers, b"").await;
+            let reply = curl.call(method, path, &user.headers, body.as_bytes()).await;
             assert_eq!(reply.status, status, "{method} {path}: {reply:?}");
         }
     }

@@ -1,5 +1,7 @@
 //! Keys over HTTP on real processes. `tests/interop/http_kv.py` adds stock clients, a browser and the OpenAPI file.
 
+mod coordination;
+
 use annulus_harness::cluster::{Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_runtime::Env;
@@ -36,14 +38,19 @@ impl Reply {
 
 impl Curl {
     /// Sends the whole request before it reads, as Python's `urllib` does. Each header must end with CRLF.
-    pub async fn send(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Reply {
+    pub async fn call(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Reply {
         let mut network = Env::real().unwrap().network;
         if let Some(tls) = &self.tls {
             network = tls.wrap_http1(network);
         }
         let separator = if path.contains('?') { '&' } else { '?' };
+        let timeout = if path.contains("timeout=") {
+            String::new()
+        } else {
+            format!("{separator}timeout=60s")
+        };
         let head = format!(
-            "{method} /v1/kv{path}{separator}timeout=60s HTTP/1.1\r\nconnection: close\r\n\
+            "{method} /v1/{path}{timeout} HTTP/1.1\r\nconnection: close\r\n\
              content-length: {}\r\n{headers}\r\n",
             body.len()
         );
@@ -55,6 +62,10 @@ impl Curl {
         let head = String::from_utf8(reply[..end].to_vec()).unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         Reply { status, head, body: reply.split_off(end + 4) }
+    }
+
+    async fn send(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Reply {
+        self.call(method, &format!("kv{path}"), headers, body).await
     }
 
     async fn get(&self, path: &str, headers: &str) -> Reply {
@@ -86,6 +97,7 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     Box::pin(pages_list_every_key_once(&curl)).await;
     Box::pin(a_session_reads_its_writes(&curl, &Curl { addr: cluster.http(2), tls: None })).await;
     Box::pin(pages_and_oversized_values_are_refused(&curl)).await;
+    Box::pin(coordination::check(&cluster, &client)).await;
 
     let before_quota = async || curl.send("PUT", "/page/1", "idempotency-key: 1\r\n", b"v").await;
     let first = before_quota().await;
@@ -119,6 +131,14 @@ async fn a_request_id_is_echoed_only_once_the_upgrade_is_finished() {
         let written = curl.send("PUT", "/a", "idempotency-key: 1\r\n", &node.to_be_bytes()).await;
         assert_eq!((written.status, written.header("idempotency-key")), (200, ""), "{written:?}");
         assert_eq!(curl.get("/a", "").await.body, node.to_be_bytes());
+        for (method, path, body) in [
+            ("PATCH", "kv/a?ttl=1h", ""),
+            ("POST", "txn", r#"{"op": "put", "key": "a", "value": ""}"#),
+        ] {
+            let refused = curl.call(method, path, "idempotency-key: 2\r\n", body.as_bytes()).await;
+            assert!(refused.status == 501 && refused.json().to_string().contains("upgrade finish"));
+            assert_eq!(curl.call(method, path, "", body.as_bytes()).await.status, 200, "{path}");
+        }
     }
     kvctl(&cluster, "upgrade finish --yes").await.json();
     let curl = Curl { addr: cluster.http(1), tls: None };

@@ -1,6 +1,6 @@
 openapi: 3.0.3
 info:
-  title: Annulus keys over HTTP
+  title: Annulus HTTP API
   version: "1"
   description: >-
     Served on the HTTP port of a node with `http-kv = true`. Keys and prefixes are percent-encoded bytes. Requests from
@@ -53,6 +53,18 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Value" }
       responses:
         "200": { $ref: "#/components/responses/Written" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    patch:
+      operationId: expire
+      summary: Set the TTL of a key, and keep its value
+      parameters:
+        - { name: ttl, in: query, required: true, schema: { $ref: "#/components/schemas/Duration" } }
+        - $ref: "#/components/parameters/requestId"
+      responses:
+        "200": { $ref: "#/components/responses/Written" }
+        "404": { $ref: "#/components/responses/Missing" }
         "412": { $ref: "#/components/responses/Failed" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
@@ -120,6 +132,19 @@ paths:
         "412": { $ref: "#/components/responses/Failed" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
+    patch:
+      operationId: expireByParameter
+      summary: Set the TTL of a key that a path cannot hold
+      parameters:
+        - $ref: "#/components/parameters/key"
+        - { name: ttl, in: query, required: true, schema: { $ref: "#/components/schemas/Duration" } }
+        - $ref: "#/components/parameters/requestId"
+      responses:
+        "200": { $ref: "#/components/responses/Written" }
+        "404": { $ref: "#/components/responses/Missing" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
     delete:
       operationId: deleteByParameter
       summary: Delete a key that a path cannot hold
@@ -129,6 +154,124 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Written" }
         "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+  /v1/txn:
+    post:
+      operationId: txn
+      summary: Change any keys atomically, if all conditions hold
+      parameters:
+        - name: results
+          in: query
+          description: Reports whether each changed key existed, and the sums of at most 100 increments.
+          schema: { type: boolean, default: false }
+        - $ref: "#/components/parameters/base64"
+        - $ref: "#/components/parameters/timeout"
+        - $ref: "#/components/parameters/session"
+        - $ref: "#/components/parameters/requestId"
+      requestBody:
+        required: true
+        description: At most 1,000 changes and 1,000 conditions. A single step needs no array.
+        content:
+          application/json:
+            schema:
+              oneOf:
+                - { type: array, minItems: 1, items: { $ref: "#/components/schemas/Step" } }
+                - $ref: "#/components/schemas/Step"
+            example: [{ op: incr, key: visits, by: 1 }]
+      responses:
+        "200":
+          description: The transaction has committed.
+          headers:
+            Annulus-Session: { $ref: "#/components/headers/Session" }
+            Idempotency-Key: { $ref: "#/components/headers/RequestId" }
+          content: { application/json: { schema: { $ref: "#/components/schemas/Committed" } } }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+  /v1/watch:
+    post:
+      operationId: watch
+      summary: Wait for the next changes of a key or a prefix
+      parameters:
+        - $ref: "#/components/parameters/base64"
+        - $ref: "#/components/parameters/wait"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              description: Needs either `key` or `prefix`, and takes either `initial` or `position`.
+              additionalProperties: false
+              properties:
+                key: { type: string, nullable: true }
+                prefix: { type: string, nullable: true }
+                initial: { type: boolean, nullable: true, description: Lists the existing keys first. }
+                position: { type: string, nullable: true, description: The position of the last reply. }
+            example: { prefix: config/, initial: true }
+      responses:
+        "200":
+          description: The events since the position, which may be none.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [events, position]
+                properties:
+                  events: { type: array, items: { $ref: "#/components/schemas/Event" } }
+                  position: { type: string }
+        "410":
+          description: The position is too old. Start again with `initial`.
+          content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+  /v1/lock/{key}:
+    parameters:
+      - name: key
+        in: path
+        required: true
+        description: 1 to 2,000 bytes, which may include slashes.
+        schema: { type: string, minLength: 1, maxLength: 2000 }
+    post:
+      operationId: acquireLock
+      summary: Wait for a lock
+      description: Needs `ttl` to join the queue, or `lease` to keep waiting. Waits for at most a third of the TTL.
+      parameters:
+        - { name: ttl, in: query, schema: { $ref: "#/components/schemas/Duration" } }
+        - { name: lease, in: query, schema: { type: string } }
+        - $ref: "#/components/parameters/wait"
+      responses:
+        "200": { $ref: "#/components/responses/Held" }
+        "409":
+          description: The lock is taken. Send the `lease` to keep waiting, or to leave the queue.
+          content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+        "412": { $ref: "#/components/responses/Lost" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: renewLock
+      summary: Renew a lock that is held
+      parameters:
+        - $ref: "#/components/parameters/lease"
+        - $ref: "#/components/parameters/timeout"
+      responses:
+        "200": { $ref: "#/components/responses/Held" }
+        "412": { $ref: "#/components/responses/Lost" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: releaseLock
+      summary: Release a lock, or leave its queue
+      parameters:
+        - $ref: "#/components/parameters/lease"
+        - $ref: "#/components/parameters/timeout"
+      responses:
+        "200":
+          description: The lease has ended.
+          content:
+            application/json:
+              schema: { type: object, required: [lease], properties: { lease: { type: string } } }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
 components:
@@ -146,6 +289,17 @@ components:
       in: query
       description: The deadline, 5s by default and at most 60s.
       schema: { $ref: "#/components/schemas/Duration" }
+    wait:
+      name: timeout
+      in: query
+      description: The time to wait, 25s by default and at most 60s.
+      schema: { $ref: "#/components/schemas/Duration" }
+    lease: { name: lease, in: query, required: true, schema: { type: string } }
+    base64:
+      name: base64
+      in: query
+      description: The keys and values in the request's body are base64.
+      schema: { type: boolean, default: false }
     consistency:
       name: consistency
       in: query
@@ -208,6 +362,20 @@ components:
             required: [version]
             properties:
               version: { type: integer, format: int64, minimum: 0 }
+    Held:
+      description: The caller holds the lock.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [lease, token, remaining_ms]
+            properties:
+              lease: { type: string }
+              token: { type: integer, format: int64, description: "The fencing token, which is the key's version." }
+              remaining_ms: { type: integer, format: int64, description: Counts from when the request was sent. }
+    Lost:
+      description: The lock or the place in its queue is lost.
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
     Unchanged:
       description: The key has a version in If-None-Match.
     Missing:
@@ -242,6 +410,47 @@ components:
         version: { type: integer, format: int64, minimum: 1 }
         expires_in_ms: { type: integer, format: int64, minimum: 1 }
         lease: { type: boolean, description: Whether the key is attached to a lease. }
+    Step:
+      type: object
+      required: [op, key]
+      additionalProperties: false
+      properties:
+        op: { type: string, enum: [put, delete, incr, expect_absent, expect_present, expect_version] }
+        key: { type: string, minLength: 1 }
+        value: { type: string, nullable: true, description: Required for `put`. }
+        ttl: { type: string, nullable: true, description: "For `put`, such as `30s`." }
+        keep_ttl: { type: boolean, nullable: true, description: For `put`. Keeps the key's TTL or lease. }
+        by: { type: integer, format: int64, nullable: true, description: Required for `incr`. }
+        min: { type: integer, format: int64, nullable: true, description: The lowest sum of an `incr`. }
+        max: { type: integer, format: int64, nullable: true, description: The highest sum of an `incr`. }
+        version: { type: integer, format: int64, nullable: true, description: Required for `expect_version`. }
+    Committed:
+      type: object
+      required: [keys, receipts]
+      properties:
+        keys:
+          type: array
+          items:
+            type: object
+            properties:
+              key: { type: string }
+              key_base64: { type: string, format: byte }
+              existed: { type: boolean }
+              value: { type: integer, format: int64, description: The sum of an increment. }
+        receipts: { type: array, items: { type: object }, description: One for each shard with a change. }
+    Event:
+      type: object
+      description: A change has the fields of an entry, but only a put has a value.
+      required: [type]
+      properties:
+        type: { type: string, enum: [ready, put, delete, expire, synced] }
+        key: { type: string }
+        key_base64: { type: string, format: byte }
+        value: { type: string }
+        value_base64: { type: string, format: byte }
+        version: { type: integer, format: int64, minimum: 1 }
+        expires_in_ms: { type: integer, format: int64, minimum: 1 }
+        initial: { type: boolean, description: Whether the put belongs to the initial listing. }
     Error:
       type: object
       required: [kind, message, may_have_applied, retry_after_ms]
@@ -253,3 +462,8 @@ components:
         field: { type: string, description: The invalid input. }
         limit: { type: string, description: The limit that was reached. }
         current: { type: integer, format: int64, nullable: true, description: The version after a failed condition. }
+        reason: { type: string, description: "For a transaction's 412: `guard`, `out_of_bounds` or `not_a_number`." }
+        line: { type: integer, description: The line of the step that failed. }
+        key: { type: string, description: The key of that step. }
+        value: { type: integer, format: int64, description: The number that an increment left unchanged. }
+        lease: { type: string, description: The lease of a caller that is waiting for a lock. }

@@ -139,6 +139,8 @@ impl Servers {
         let keys = KeyApi {
             view: Arc::clone(&self.view),
             kv: kv.clone(),
+            watch: watch.clone(),
+            waiters: KeyApi::waiters(clients.http_limit()),
             requests: Arc::clone(&client.requests),
             replies: client.replies.clone(),
         };

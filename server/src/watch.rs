@@ -170,6 +170,15 @@ impl WatchService {
         Ok(Admitted { serving, header, caller, filter, parts: self.parts.clone(), _permit: permit })
     }
 
+    /// Runs the watch of a single request, for a caller that does not use gRPC.
+    pub async fn open(
+        &self,
+        caller: &Caller,
+        request: v1::WatchRequest,
+    ) -> Result<Updates<v1::WatchReply>, Error> {
+        self.forward(caller, stream::iter([Ok(request)]).boxed()).await
+    }
+
     /// Runs a whole watch for a caller without a routing table.
     async fn forward(
         &self,

@@ -34,6 +34,12 @@ impl ClientSlots {
     pub fn new(limit: usize) -> Self {
         Self { limit, pool: Arc::new(Semaphore::new(limit)) }
     }
+
+    /// The limit of the HTTP port.
+    #[must_use]
+    pub fn http_limit(&self) -> usize {
+        (self.limit / 4).max(16)
+    }
 }
 
 /// An accepted connection.
@@ -61,7 +67,7 @@ impl Acceptor {
         let pools = match port {
             Port::Client => vec![Arc::clone(&clients.pool)],
             // Health checks need no credential, so their connections must not use up the file descriptors.
-            Port::Http => vec![own((clients.limit / 4).max(16))],
+            Port::Http => vec![own(clients.http_limit())],
             Port::Peer => vec![own(RESERVED_PEER_CONNECTIONS), Arc::clone(&clients.pool)],
         };
         let sockets = Sockets { listener, port, pools, is_blocked: false };

@@ -1,5 +1,5 @@
 //! The HTTP port: `/healthz` (the process responds), `/readyz` (it can serve requests), `/readyz?serving` (it also
-//! reaches the leaders), `/metrics` (Prometheus), `/log-level`, `/v1/kv` (keys) and the web console at `/`. The health
+//! reaches the leaders), `/metrics` (Prometheus), `/log-level`, `/v1/` (keys) and the web console at `/`. The health
 //! checks and the console's files need no credential.
 
 mod connection;

@@ -80,11 +80,7 @@ impl ReplyBudget {
     }
 
     /// Reserves memory for a reply of at most `bytes` before it is built. Fails with `Overloaded` at the deadline.
-    pub(crate) async fn reserve_reply(
-        &self,
-        bytes: usize,
-        deadline: Instant,
-    ) -> Result<Unsent, Error> {
+    pub async fn reserve_reply(&self, bytes: usize, deadline: Instant) -> Result<Unsent, Error> {
         let reserved = timeout_at(deadline, self.reserve(self.cost(bytes))).await;
         let unsent = Unsent::default();
         unsent.push(reserved.ok().flatten().ok_or_else(overloaded)?);

@@ -32,7 +32,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const CROWDED_LINGER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The last connections of the port are for health checks, so none of them may be held for long.
-const SPARE_CONNECTIONS: usize = 8;
+pub(super) const SPARE_CONNECTIONS: usize = 8;
 /// While the port is crowded, a new connection has this long to send a request.
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits a request header. It fits the longest bearer token, prefix and page token, and a session on 1,024 shards.

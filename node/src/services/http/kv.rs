@@ -1,17 +1,22 @@
-//! Keys over HTTP, at `/v1/kv`. `docs/reference/http.md` describes the API.
+//! Keys, transactions, watches and locks over HTTP, under `/v1/`. `docs/reference/http.md` describes the API.
 //!
 //! # Invariants
 //!
-//! - A request becomes calls of the `Kv` service, as from a client without a routing table. The service checks,
-//!   throttles, audits and forwards them. Its memory comes from the budgets of the client port (N7).
+//! - A request becomes calls of the `Kv` and `Watch` services, as from a client without a routing table. The services
+//!   check, throttle, audit and forward them. Its memory comes from the budgets of the client port (N7).
+//! - Waiting watches and locks leave half of the port's connections to other requests, such as renewals.
 //! - No web page can write a key or see a reply, and no reply can run as a page.
 
 mod body;
 mod condition;
 mod failure;
 mod input;
+mod lock;
+mod query;
 #[cfg(test)]
 mod tests;
+mod txn;
+mod watch;
 mod write;
 
 use std::collections::BTreeSet;
@@ -21,28 +26,29 @@ use std::sync::Arc;
 use annulus_auth::Caller;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_server::Kv as _;
-use annulus_server::KvService;
 use annulus_server::intake::{Intake, RequestMemory};
 use annulus_server::kv::{ReplyBudget, SingleAttempt, Unsent};
+use annulus_server::{KvService, WatchService};
 use annulus_types::session::SessionToken;
-use annulus_types::{Consistency, Error, ErrorKind, MayHaveApplied, Receipt, Revision};
+use annulus_types::{Consistency, Error, ErrorKind, Limit, MayHaveApplied, Receipt, Revision};
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use serde_json::{Value, json};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use self::condition::Condition;
 use self::failure::Failure;
-use self::input::{Action, Input, REQUEST_ID, SESSION};
+use self::input::{Action, Input, REQUEST_ID, Route, SESSION};
 use self::write::Write;
-use super::connection::Crowded;
+use super::connection::{Crowded, SPARE_CONNECTIONS};
 use super::console::is_own_host;
 use crate::view::ClusterView;
 
@@ -56,20 +62,33 @@ const PROTECTION: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 const JSON: &str = "application/json";
+const WAITER_RETRY_MS: u32 = 1_000;
 
 pub(crate) struct KeyApi {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) kv: KvService,
+    pub(crate) watch: WatchService,
+    pub(crate) waiters: Semaphore,
     pub(crate) requests: Arc<RequestMemory>,
     pub(crate) replies: ReplyBudget,
 }
 
 impl KeyApi {
+    /// The permits of waiting watches and locks on a port with this many connections.
+    pub(crate) fn waiters(connections: usize) -> Semaphore {
+        Semaphore::new((connections - SPARE_CONNECTIONS) / 2)
+    }
+
     pub(super) fn routes(self) -> Router {
         Router::new()
             .route("/v1/kv", any(serve))
             .route("/v1/kv/", any(serve))
             .route("/v1/kv/{*key}", any(serve))
+            .route("/v1/txn", any(serve))
+            .route("/v1/watch", any(serve))
+            .route("/v1/lock", any(serve))
+            .route("/v1/lock/", any(serve))
+            .route("/v1/lock/{*key}", any(serve))
             .with_state(Arc::new(self))
     }
 
@@ -91,28 +110,54 @@ impl KeyApi {
         }
         self.check_host(&caller, &head.headers)?;
         let (input, action) = input::parse(head, !body.is_end_stream())?;
-        let method = format!("/annulus.v1.Kv/{}", action.method());
+        let method = format!("/annulus.v1.{}", action.method());
         if let Err(error) = caller.check_method(&method) {
             return Err(Failure::refused(error.kind.clone(), caller.explain(&method, &error)));
         }
         let session = self.session_of(&input)?;
         let mut call = Call { api: self, caller, input, session, head, sources: Vec::new() };
+        let read = async |limit| body::read(body, limit, &Intake::new(&self.requests)).await;
         let mut response = match action {
             Action::Get(key, condition) => Box::pin(call.get(key, &condition)).await?,
             Action::List(scan) => Box::pin(call.list(*scan)).await?,
             Action::Put(key, condition, ttl_ms) => {
-                let (value, _charged) = body::read(body, &Intake::new(&self.requests)).await?;
+                let (value, _charged) = read(body::Limit::VALUE).await?;
                 Box::pin(call.write(&Write { key, condition, value: Some(value), ttl_ms })).await?
+            }
+            Action::Expire(key, condition, ttl_ms) => {
+                let write = Write { key, condition, value: None, ttl_ms: Some(ttl_ms) };
+                Box::pin(call.write(&write)).await?
             }
             Action::Delete(key, condition) => {
                 Box::pin(call.write(&Write { key, condition, value: None, ttl_ms: None })).await?
             }
+            Action::Txn { encoding, results } => {
+                let (file, _charged) = read(body::Limit::TXN).await?;
+                Box::pin(call.txn(file, encoding, results)).await?
+            }
+            Action::Watch(encoding) => {
+                let (text, charged) = read(body::Limit::WATCH).await?;
+                let request = watch::parse(&text, encoding)?;
+                Box::pin(call.watch(request, (text, charged))).await?
+            }
+            Action::Lock(key, action) => Box::pin(call.lock(key, action)).await?,
         };
         describe_sources(&mut response, &call.sources);
         if let Some(session) = call.session {
             set(&mut response, SESSION, BASE64_URL_SAFE_NO_PAD.encode(session.encode()));
         }
         Ok(response)
+    }
+
+    fn admit_waiter(&self) -> Result<SemaphorePermit<'_>, Failure> {
+        self.waiters.try_acquire().map_err(|_| Failure {
+            message: Some(
+                "half of the HTTP port's connections are waiting for watches and locks; use fewer, or raise the \
+                 node's open file limit"
+                    .to_owned(),
+            ),
+            ..Error::overloaded(Limit::Watches, WAITER_RETRY_MS).into()
+        })
     }
 
     /// Prevents DNS rebinding, in which a web site points its own name at this node. With TLS, the browser's check of
@@ -166,14 +211,22 @@ async fn serve(
     let mut response = match api.respond(caller, &head, body).await {
         Ok(response) => response,
         Err(mut failure) => {
-            let is_read = matches!(head.method, Method::GET | Method::HEAD);
+            let (route, _) = Route::of(head.uri.path());
+            let is_read = route.is_read(&head.method);
             if is_read {
                 failure.error.may_have_applied = MayHaveApplied::No;
             }
             let has_id = !is_read && head.headers.contains_key(REQUEST_ID);
             let mut response = failure.respond(has_id);
+            let status = response.status();
+            if status == StatusCode::METHOD_NOT_ALLOWED {
+                set(&mut response, "allow", route.methods());
+            }
             // hyper closes a connection with an unread body, and the client must know that before it sends more.
-            if has_body && response.status() != StatusCode::PRECONDITION_FAILED {
+            // A waiter that was refused must not keep its connection either.
+            if (has_body && status != StatusCode::PRECONDITION_FAILED)
+                || (route == Route::Lock && status == StatusCode::TOO_MANY_REQUESTS)
+            {
                 set(&mut response, "connection", "close");
             }
             response
@@ -309,13 +362,9 @@ fn describe_sources(response: &mut Response, sources: &[(u32, Option<u64>)]) {
 /// Describes an entry with the fields of `kvctl scan`.
 fn describe(entry: &v1::ScanEntry, keys_only: bool) -> Value {
     let mut fields = json!({ "version": entry.version });
-    let mut add_bytes = |name: &str, bytes: &[u8]| match as_text(bytes) {
-        Some(text) => fields[name] = text.into(),
-        None => fields[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into(),
-    };
-    add_bytes("key", &entry.key);
+    add_bytes(&mut fields, "key", &entry.key);
     if !keys_only {
-        add_bytes("value", &entry.value);
+        add_bytes(&mut fields, "value", &entry.value);
     }
     if entry.expires_in_ms > 0 {
         fields["expires_in_ms"] = entry.expires_in_ms.into();
@@ -324,6 +373,13 @@ fn describe(entry: &v1::ScanEntry, keys_only: bool) -> Value {
         fields["lease"] = true.into();
     }
     fields
+}
+
+fn add_bytes(fields: &mut Value, name: &str, bytes: &[u8]) {
+    match as_text(bytes) {
+        Some(text) => fields[name] = text.into(),
+        None => fields[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into(),
+    }
 }
 
 /// Most control characters take six bytes in JSON. Without them, a page has at most about twice its reserved size.

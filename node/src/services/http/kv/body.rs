@@ -1,4 +1,4 @@
-//! Reads the value of a put, within the limits on its size, its time and the node's request memory (N7).
+//! Reads the body of a request, within the limits on its size, its time and the node's request memory (N7).
 //!
 //! The body is presented to the intake as a gRPC message, so that it is charged, refused and evicted like one.
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use annulus_proto::convert::standard_status_of;
 use annulus_server::intake::{Intake, Kind, Messages};
-use annulus_types::limits::VALUE_BYTES;
+use annulus_types::limits::{TXN_BYTES, VALUE_BYTES};
 use annulus_types::{Error, ErrorKind};
 use axum::body::{Body, HttpBody as _};
 use axum::http::StatusCode;
@@ -22,21 +22,51 @@ use tokio::time::{Instant, timeout_at};
 
 use super::failure::Failure;
 
-/// A chunked body is charged as the largest value, unless it ends within this many bytes.
+/// A chunked body is charged at its limit, unless it ends within this many bytes.
 const UNCHARGED_BYTES: usize = 16 * 1024;
 /// A sender fails once it is this far behind [`MIN_BYTES_PER_S`], or has been silent for this long.
 const GRACE: Duration = Duration::from_secs(5);
 const MIN_BYTES_PER_S: u64 = 16 * 1024;
-const VALUE_FIELD: &str = "value";
+pub(super) const INCOMPLETE: &str = "is shorter than its Content-Length, or has a malformed chunk";
 
-/// Returns the value, which stays charged until the messages are dropped.
+/// The largest body of a kind of request.
+#[derive(Clone, Copy)]
+pub(super) struct Limit {
+    field: &'static str,
+    bytes: usize,
+    remedy: &'static str,
+}
+
+impl Limit {
+    pub(super) const VALUE: Self =
+        Self { field: "value", bytes: VALUE_BYTES, remedy: "split it over several keys" };
+    /// Leaves room for base64 and for the syntax.
+    pub(super) const TXN: Self =
+        Self { field: "body", bytes: 2 * TXN_BYTES, remedy: "split the transaction" };
+    pub(super) const WATCH: Self = Self {
+        field: "body",
+        bytes: VALUE_BYTES,
+        remedy: "send only a key or prefix, and a position",
+    };
+
+    fn check(self, bytes: usize) -> Result<(), Error> {
+        if bytes <= self.bytes {
+            return Ok(());
+        }
+        let message = format!("must have at most {} bytes; {}", self.bytes, self.remedy);
+        Err(Error::bad_request(self.field, message))
+    }
+}
+
+/// Returns the body, which stays charged until the messages are dropped.
 pub(super) async fn read(
     body: Body,
+    limit: Limit,
     intake: &Arc<Intake>,
 ) -> Result<(Bytes, Option<Messages>), Failure> {
-    Box::pin(receive(body, intake)).await.map_err(|mut failure| {
+    Box::pin(receive(body, limit, intake)).await.map_err(|mut failure| {
         failure.status = match &failure.error.kind {
-            ErrorKind::BadRequest { field, .. } if field == VALUE_FIELD => {
+            ErrorKind::BadRequest { message, .. } if message != INCOMPLETE => {
                 Some(StatusCode::PAYLOAD_TOO_LARGE)
             }
             ErrorKind::DeadlineExceeded { .. } => Some(StatusCode::REQUEST_TIMEOUT),
@@ -46,12 +76,17 @@ pub(super) async fn read(
     })
 }
 
-async fn receive(body: Body, intake: &Arc<Intake>) -> Result<(Bytes, Option<Messages>), Failure> {
+async fn receive(
+    body: Body,
+    limit: Limit,
+    intake: &Arc<Intake>,
+) -> Result<(Bytes, Option<Messages>), Failure> {
     let declared = body.size_hint().exact();
-    let room = declared.map_or(VALUE_BYTES, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    check_size(room)?;
+    let room = declared.map_or(limit.bytes, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    limit.check(room)?;
     let received = Arc::new(AtomicUsize::new(0));
-    let mut upload = Upload { body, received: Arc::clone(&received), due: Instant::now() + GRACE };
+    let mut upload =
+        Upload { body, limit, received: Arc::clone(&received), due: Instant::now() + GRACE };
     let mut start = Vec::new();
     while declared.is_none() && start.len() <= UNCHARGED_BYTES {
         match upload.next().await? {
@@ -91,16 +126,9 @@ fn message_prefix(bytes: usize) -> Vec<u8> {
     prefix
 }
 
-fn check_size(bytes: usize) -> Result<(), Error> {
-    if bytes <= VALUE_BYTES {
-        return Ok(());
-    }
-    let message = format!("must have at most {VALUE_BYTES} bytes; split it over several keys");
-    Err(Error::bad_request(VALUE_FIELD, message))
-}
-
 struct Upload {
     body: Body,
+    limit: Limit,
     received: Arc<AtomicUsize>,
     /// When the sender counts as too slow.
     due: Instant,
@@ -110,22 +138,17 @@ impl Upload {
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let Ok(next) = timeout_at(self.due, self.body.frame()).await else {
             let stage = format!(
-                "receiving the value; send at least {} KiB per second, without a pause of {} s",
+                "receiving the body; send at least {} KiB per second, without a pause of {} s",
                 MIN_BYTES_PER_S / 1_024,
                 GRACE.as_secs()
             );
             return Err(Error::refused(ErrorKind::DeadlineExceeded { stage }));
         };
         let Some(frame) = next else { return Ok(None) };
-        let frame = frame.map_err(|_| {
-            Error::bad_request(
-                "body",
-                "is shorter than its Content-Length, or has a malformed chunk",
-            )
-        })?;
-        // Trailers are no part of the value.
+        let frame = frame.map_err(|_| Error::bad_request("body", INCOMPLETE))?;
+        // Trailers are no part of the body.
         let chunk = frame.into_data().unwrap_or_default();
-        check_size(self.received.fetch_add(chunk.len(), Ordering::Relaxed) + chunk.len())?;
+        self.limit.check(self.received.fetch_add(chunk.len(), Ordering::Relaxed) + chunk.len())?;
         let earned = Duration::from_micros(chunk.len() as u64 * 1_000_000 / MIN_BYTES_PER_S);
         self.due = (self.due + earned).min(Instant::now() + GRACE);
         Ok(Some(chunk))

@@ -10,7 +10,7 @@ use annulus_types::ids::ID_LIMIT;
 use axum::http::HeaderMap;
 
 /// No shard reaches this version, so a write that expects it fails and reports the current one.
-const UNREACHABLE_VERSION: u64 = ID_LIMIT - 1;
+pub(super) const UNREACHABLE_VERSION: u64 = ID_LIMIT - 1;
 const SPACES: [char; 2] = [' ', '\t'];
 const SEPARATORS: [char; 3] = [',', ' ', '\t'];
 

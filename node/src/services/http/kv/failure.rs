@@ -11,11 +11,16 @@ use annulus_text::json::json_line;
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use serde::Serialize;
 use tonic::Status;
 
+use super::body::INCOMPLETE;
 use super::{JSON, set};
 
-const CALL: &str = "/v1/kv";
+const CALL: &str = "/v1";
+/// A parser's message can quote much of the request, and no budget counts the reply.
+const MAX_MESSAGE_BYTES: usize = 8 * 1024;
+const NEEDS_UPGRADE: &str = "this request, or its Idempotency-Key, needs an upgrade to be completed with `kvctl upgrade finish`";
 const REUSED_ID: &str =
     "this Idempotency-Key was used for another request; send a new one with each write";
 
@@ -39,35 +44,44 @@ impl Failure {
     pub(super) fn with_status(status: StatusCode, error: Error) -> Self {
         Self { status: Some(status), ..error.into() }
     }
+
+    /// Describes an error in the terms of this API.
+    fn translated(mut error: Error) -> Self {
+        if let ErrorKind::BadRequest { field, .. } = &mut error.kind {
+            let parameter = match field.as_str() {
+                "keys" | "guard_keys" => "key",
+                "ttl_ms" | "ttls_ms" => "ttl",
+                "page_token" => "page",
+                "file" | "items" => "body",
+                other => other,
+            };
+            *field = parameter.to_owned();
+        }
+        let message = match error.kind {
+            ErrorKind::OpIdReused => Some(REUSED_ID.to_owned()),
+            ErrorKind::Unimplemented => Some(NEEDS_UPGRADE.to_owned()),
+            _ => None,
+        };
+        Self { error, status: None, message }
+    }
 }
 
 /// For the errors of this module. The service logs its own.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         log_failure(CALL, &error);
-        Self { error, status: None, message: None }
+        Self::translated(error)
     }
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        let mut error = error_of(&status);
-        if let ErrorKind::BadRequest { field, .. } = &mut error.kind {
-            let parameter = match field.as_str() {
-                "keys" | "guard_keys" => "key",
-                "ttl_ms" | "ttls_ms" => "ttl",
-                "page_token" => "page",
-                other => other,
-            };
-            *field = parameter.to_owned();
+        let mut failure = Self::translated(error_of(&status));
+        // Only the status names the nodes that are unreachable.
+        if failure.error.kind == ErrorKind::NoQuorum {
+            failure.message = Some(status.message().to_owned());
         }
-        let message = match error.kind {
-            // Only the status names the nodes that are unreachable.
-            ErrorKind::NoQuorum => Some(status.message().to_owned()),
-            ErrorKind::OpIdReused => Some(REUSED_ID.to_owned()),
-            _ => None,
-        };
-        Self { error, status: None, message }
+        failure
     }
 }
 
@@ -83,7 +97,8 @@ impl Failure {
         if has_request_id {
             self.error = across_attempts(self.error);
             // An earlier attempt may have had the whole body.
-            if matches!(&self.error.kind, ErrorKind::BadRequest { field, .. } if field == "body") {
+            if matches!(&self.error.kind, ErrorKind::BadRequest { message, .. } if message == INCOMPLETE)
+            {
                 self.error.may_have_applied = MayHaveApplied::Unknown;
             }
         }
@@ -91,6 +106,7 @@ impl Failure {
         if let Some(message) = self.message {
             view.message = message;
         }
+        view.message.truncate(view.message.floor_char_boundary(MAX_MESSAGE_BYTES));
         let mut response = reply(status, &view);
         if self.error.retry_after_ms > 0 {
             set(
@@ -99,10 +115,8 @@ impl Failure {
                 self.error.retry_after_ms.div_ceil(1_000).to_string(),
             );
         }
-        match status {
-            StatusCode::UNAUTHORIZED => set(&mut response, "www-authenticate", "Bearer"),
-            StatusCode::METHOD_NOT_ALLOWED => set(&mut response, "allow", "GET, HEAD, PUT, DELETE"),
-            _ => {}
+        if status == StatusCode::UNAUTHORIZED {
+            set(&mut response, "www-authenticate", "Bearer");
         }
         response
     }
@@ -116,7 +130,7 @@ pub(super) fn not_found() -> Response {
     reply(StatusCode::NOT_FOUND, &view)
 }
 
-fn reply(status: StatusCode, view: &ErrorView) -> Response {
+pub(super) fn reply(status: StatusCode, view: &impl Serialize) -> Response {
     (status, [(header::CONTENT_TYPE, JSON)], json_line(view)).into_response()
 }
 
@@ -136,6 +150,7 @@ fn status_of(error: &Error) -> StatusCode {
         ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
         ErrorKind::Forbidden => StatusCode::FORBIDDEN,
         ErrorKind::HistoryLost => StatusCode::CONFLICT,
+        ErrorKind::Compacted { .. } => StatusCode::GONE,
         ErrorKind::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         ErrorKind::OpIdReused => StatusCode::UNPROCESSABLE_ENTITY,
         ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,

@@ -3,36 +3,40 @@
 //! Invariant: a parameter or condition is either obeyed or refused. Ignoring a misspelt one could overwrite a key, or
 //! store it without its TTL.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_server::request_ids::id_of_text;
 use annulus_text::consistency::parse_consistency;
+use annulus_text::encoding::Encoding;
 use annulus_text::units::{count_in, parse_duration};
 use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use annulus_types::session::SessionToken;
-use annulus_types::{Consistency, Error};
+use annulus_types::{Consistency, Error, LeaseId};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
 
 use super::condition::Condition;
 use super::failure::Failure;
+use super::lock::LockAction;
+use super::query::{Query, decode};
 
 pub(super) const SESSION: &str = "annulus-session";
 pub(super) const REQUEST_ID: &str = "idempotency-key";
 const MAX_REQUEST_ID_BYTES: usize = 255;
-/// The field of an error about a parameter's name. Fields are logged, so the name itself cannot be the field.
-const QUERY: &str = "query";
+/// Well below the 60 s after which proxies usually give up.
+const DEFAULT_WAIT: Duration = Duration::from_secs(25);
 const DEFAULT_PAGE_KEYS: u32 = 1_000;
 
 /// The options that every request has.
 #[derive(Debug, PartialEq)]
 pub(super) struct Input {
+    /// The deadline of each call.
     pub(super) timeout: Duration,
+    /// How long a watch waits for an event, or a lock for its turn.
+    pub(super) wait: Duration,
     pub(super) consistency: Consistency,
     /// Set if the caller keeps a session, and then to `None` if the session is new.
     pub(super) session: Option<Option<SessionToken>>,
@@ -40,44 +44,130 @@ pub(super) struct Input {
     pub(super) request_id: Option<u128>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Route {
+    Kv,
+    Txn,
+    Watch,
+    Lock,
+}
+
+impl Route {
+    /// Also returns the key in the path, which may be empty.
+    pub(super) fn of(path: &str) -> (Self, &str) {
+        let rest = path.strip_prefix("/v1/").unwrap_or_default();
+        match rest.split_once('/').unwrap_or((rest, "")) {
+            ("txn", key) => (Self::Txn, key),
+            ("watch", key) => (Self::Watch, key),
+            ("lock", key) => (Self::Lock, key),
+            (_, key) => (Self::Kv, key),
+        }
+    }
+
+    pub(super) fn methods(self) -> &'static str {
+        match self {
+            Self::Kv => "GET, HEAD, PUT, PATCH, DELETE",
+            Self::Txn | Self::Watch => "POST",
+            Self::Lock => "POST, PUT, DELETE",
+        }
+    }
+
+    pub(super) fn is_read(self, method: &Method) -> bool {
+        self == Self::Watch || matches!(*method, Method::GET | Method::HEAD)
+    }
+}
+
 #[derive(Debug, PartialEq)]
 pub(super) enum Action {
     Get(Bytes, Condition),
     /// The last field is the TTL in milliseconds.
     Put(Bytes, Condition, Option<u64>),
+    Expire(Bytes, Condition, u64),
     Delete(Bytes, Condition),
     List(Box<v1::ScanRequest>),
+    Txn {
+        encoding: Encoding,
+        results: bool,
+    },
+    Watch(Encoding),
+    Lock(Bytes, LockAction),
 }
 
 impl Action {
-    /// The method of the `Kv` service whose permission the action needs.
+    /// The gRPC method whose permission the action needs.
     pub(super) fn method(&self) -> &'static str {
         match self {
-            Self::Get(..) => "Get",
-            Self::Put(..) => "Put",
-            Self::Delete(..) => "Delete",
-            Self::List(_) => "Scan",
+            Self::Get(..) => "Kv/Get",
+            Self::Put(..) => "Kv/Put",
+            Self::Expire(..) => "Kv/Expire",
+            Self::Delete(..) => "Kv/Delete",
+            Self::List(_) => "Kv/Scan",
+            Self::Txn { .. } => "Kv/Txn",
+            Self::Watch(_) => "Watch/Watch",
+            Self::Lock(_, LockAction::Acquire(_)) => "Kv/GrantLease",
+            Self::Lock(_, LockAction::Wait(_) | LockAction::Renew(_)) => "Kv/KeepAlive",
+            Self::Lock(_, LockAction::Release(_)) => "Kv/RevokeLease",
         }
     }
 }
 
 pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Failure> {
-    let is_read = matches!(head.method, Method::GET | Method::HEAD);
-    if !is_read && !matches!(head.method, Method::PUT | Method::DELETE) {
-        let message = "must be GET, HEAD, PUT or DELETE; to write with curl, add `-X PUT`";
+    let (route, key) = Route::of(head.uri.path());
+    if !route.methods().split(", ").any(|method| method == head.method) {
+        let message = format!("must be one of {}; with curl, choose it with `-X`", route.methods());
         let error = Error::bad_request("method", message);
         return Err(Failure::with_status(StatusCode::METHOD_NOT_ALLOWED, error));
     }
     let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
-    let key = match head.uri.path().strip_prefix("/v1/kv/") {
-        Some(key) if !key.is_empty() => Some(decode("key", key)?),
-        _ => query.take("key"),
-    };
     let condition = Condition::of(&head.headers)?;
     let has_condition = condition != Condition::default();
-    let action = match (&head.method, key) {
-        (_, Some(key)) if is_read => Action::Get(key, condition),
-        (_, None) if is_read => Action::List(Box::new(scan_of(&mut query)?)),
+    let action = match route {
+        Route::Kv => key_action(head, key_of(key, &mut query)?, condition, &mut query, has_body)?,
+        Route::Txn => {
+            Action::Txn { encoding: encoding_of(&mut query)?, results: query.flag("results")? }
+        }
+        Route::Watch => Action::Watch(encoding_of(&mut query)?),
+        Route::Lock => {
+            let missing = || Error::bad_request("key", "is missing; use /v1/lock/KEY");
+            let key = key_of(key, &mut query)?.ok_or_else(missing)?;
+            Action::Lock(key, lock_action(&head.method, &mut query)?)
+        }
+    };
+    check_headers(&head.headers, &action, has_condition, has_body)?;
+    let session = single(&head.headers, SESSION)?.map(session_of).transpose()?;
+    let mut consistency =
+        if session.is_some() { Consistency::Session } else { Consistency::Linearizable };
+    if matches!(action, Action::Get(..) | Action::List(_))
+        && let Some(mode) = query.parsed("consistency", parse_consistency)?
+    {
+        consistency = mode;
+    }
+    let given = query.parsed("timeout", parse_timeout)?;
+    query.finish()?;
+    let (timeout, wait) = match action {
+        Action::Watch(_) | Action::Lock(_, LockAction::Acquire(_) | LockAction::Wait(_)) => {
+            (DEFAULT_DEADLINE, given.unwrap_or(DEFAULT_WAIT))
+        }
+        _ => (given.unwrap_or(DEFAULT_DEADLINE), Duration::ZERO),
+    };
+    let request_id = if route.is_read(&head.method) { None } else { request_id_of(&head.headers)? };
+    Ok((Input { timeout, wait, consistency, session, request_id }, action))
+}
+
+fn key_of(in_path: &str, query: &mut Query) -> Result<Option<Bytes>, Error> {
+    if in_path.is_empty() { Ok(query.take("key")) } else { decode("key", in_path).map(Some) }
+}
+
+fn key_action(
+    head: &Parts,
+    key: Option<Bytes>,
+    condition: Condition,
+    query: &mut Query,
+    has_body: bool,
+) -> Result<Action, Failure> {
+    Ok(match (&head.method, key) {
+        (&Method::GET | &Method::HEAD, Some(key)) => Action::Get(key, condition),
+        (&Method::GET | &Method::HEAD, None) => Action::List(Box::new(scan_of(query)?)),
         (&Method::PUT, Some(key)) => {
             // hyper would take a body without a length for an empty one.
             if !has_body && !head.headers.contains_key("content-length") {
@@ -85,27 +175,45 @@ pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Fai
                 let error = Error::bad_request("content-length", message);
                 return Err(Failure::with_status(StatusCode::LENGTH_REQUIRED, error));
             }
-            let ttl = query.parsed("ttl", parse_duration)?;
-            let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-            Action::Put(key, condition, ttl_ms)
+            Action::Put(key, condition, ttl_ms_of(query)?)
+        }
+        (&Method::PATCH, Some(key)) => {
+            let missing = || Error::bad_request("ttl", "is missing; add one such as ?ttl=30s");
+            Action::Expire(key, condition, ttl_ms_of(query)?.ok_or_else(missing)?)
         }
         (_, Some(key)) => Action::Delete(key, condition),
         (_, None) => {
             let message = "is missing; use /v1/kv/KEY or /v1/kv?key=KEY";
             return Err(Error::bad_request("key", message).into());
         }
-    };
-    check_headers(&head.headers, &action, has_condition, has_body)?;
-    let session = single(&head.headers, SESSION)?.map(session_of).transpose()?;
-    let mut consistency =
-        if session.is_some() { Consistency::Session } else { Consistency::Linearizable };
-    if is_read && let Some(mode) = query.parsed("consistency", parse_consistency)? {
-        consistency = mode;
+    })
+}
+
+fn lock_action(method: &Method, query: &mut Query) -> Result<LockAction, Error> {
+    let lease = query.take("lease").map(|text| String::from_utf8_lossy(&text).parse::<LeaseId>());
+    match (method, lease.transpose()?) {
+        (&Method::POST, None) => ttl_ms_of(query)?.map(LockAction::Acquire).ok_or_else(|| {
+            let message =
+                "is missing; use ?ttl=30s to acquire the lock, or ?lease=LEASE to keep waiting";
+            Error::bad_request("ttl", message)
+        }),
+        (&Method::POST, Some(lease)) => Ok(LockAction::Wait(lease)),
+        (&Method::PUT, Some(lease)) => Ok(LockAction::Renew(lease)),
+        (_, Some(lease)) => Ok(LockAction::Release(lease)),
+        (_, None) => Err(Error::bad_request("lease", "is missing; use the one that POST returned")),
     }
-    let timeout = query.parsed("timeout", parse_timeout)?.unwrap_or(DEFAULT_DEADLINE);
-    query.finish()?;
-    let request_id = if is_read { None } else { request_id_of(&head.headers)? };
-    Ok((Input { timeout, consistency, session, request_id }, action))
+}
+
+fn ttl_ms_of(query: &mut Query) -> Result<Option<u64>, Error> {
+    Ok(query.parsed("ttl", parse_duration)?.map(millis))
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn encoding_of(query: &mut Query) -> Result<Encoding, Error> {
+    Ok(if query.flag("base64")? { Encoding::Base64 } else { Encoding::Text })
 }
 
 fn check_headers(
@@ -114,25 +222,33 @@ fn check_headers(
     has_condition: bool,
     has_body: bool,
 ) -> Result<(), Error> {
-    let unsupported = match action {
-        Action::List(_) if has_condition => Some((
-            "prefix",
-            "cannot be combined with a condition, because a listing has no version",
-        )),
+    let takes_body = matches!(action, Action::Put(..) | Action::Txn { .. } | Action::Watch(_));
+    let (field, message) = match action {
+        Action::List(_) if has_condition => {
+            ("prefix", "cannot be combined with a condition, because a listing has no version")
+        }
+        Action::Txn { .. } | Action::Watch(_) | Action::Lock(..) if has_condition => (
+            if headers.contains_key("if-match") { "if-match" } else { "if-none-match" },
+            "is only allowed under /v1/kv; a transaction has its conditions in the body",
+        ),
+        Action::Lock(..) if headers.contains_key(REQUEST_ID) => {
+            (REQUEST_ID, "is not allowed for a lock, whose requests are safe to repeat without one")
+        }
         _ if headers.contains_key("if-unmodified-since") => {
-            Some(("if-unmodified-since", "is not supported; use If-Match"))
+            ("if-unmodified-since", "is not supported; use If-Match")
         }
-        Action::Put(..) if headers.contains_key("content-range") => {
-            Some(("content-range", "is not supported; send the whole value"))
+        _ if takes_body && headers.contains_key("content-range") => {
+            ("content-range", "is not supported; send the whole body")
         }
-        Action::Put(..) if is_encoded(headers) => {
-            Some(("content-encoding", "is not supported; send the bytes to be stored"))
+        _ if takes_body && is_encoded(headers) => {
+            ("content-encoding", "is not supported; send the body as it is")
         }
-        Action::Put(..) => None,
-        _ if has_body => Some(("body", "is only allowed in a put; pass parameters in the URL")),
-        _ => None,
+        _ if has_body && !takes_body => {
+            ("body", "is not allowed in this request; pass parameters in the URL")
+        }
+        _ => return Ok(()),
     };
-    unsupported.map_or(Ok(()), |(field, message)| Err(Error::bad_request(field, message)))
+    Err(Error::bad_request(field, message))
 }
 
 /// hyper decodes only chunks, so any other encoding would become a part of the value.
@@ -148,11 +264,6 @@ fn scan_of(query: &mut Query) -> Result<v1::ScanRequest, Error> {
         let message = "is missing; use /v1/kv/KEY to read a key, or /v1/kv?prefix=P to list keys";
         return Err(Error::bad_request("key", message));
     };
-    let parse_flag = |text: &str| match text {
-        "" | "true" => Ok(true),
-        "false" => Ok(false),
-        _ => Err("must be true or false".to_owned()),
-    };
     let parse_page = |text: &str| {
         let token = BASE64_URL_SAFE_NO_PAD.decode(text);
         token.map_err(|_| "must be the `next_page` of the previous page".to_owned())
@@ -160,7 +271,7 @@ fn scan_of(query: &mut Query) -> Result<v1::ScanRequest, Error> {
     Ok(v1::ScanRequest {
         range: Some(v1::KeyRange { prefix, ..Default::default() }),
         limit: query.parsed("limit", count_in(1..=u32::MAX))?.unwrap_or(DEFAULT_PAGE_KEYS),
-        keys_only: query.parsed("keys_only", parse_flag)?.unwrap_or(false),
+        keys_only: query.flag("keys_only")?,
         page_token: query.parsed("page", parse_page)?.unwrap_or_default().into(),
         ..Default::default()
     })
@@ -201,55 +312,5 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Err
             value.to_str().map(Some).map_err(|_| Error::bad_request(name, "must be ASCII"))
         }
         (Some(_), Some(_)) => Err(Error::bad_request(name, "is given more than once")),
-    }
-}
-
-fn decode(field: &str, text: &str) -> Result<Bytes, Error> {
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    if !text.split('%').skip(1).all(is_escape) {
-        let message = "has a % without two hexadecimal digits; write a percent sign as %25";
-        return Err(Error::bad_request(field, message));
-    }
-    Ok(percent_decode_str(text).collect())
-}
-
-/// The parameters that have not been used yet. Their values are bytes, because a key need not be UTF-8.
-struct Query<'a> {
-    unused: BTreeMap<&'a str, Bytes>,
-    /// The parameters that this kind of request has.
-    known: Vec<&'static str>,
-}
-
-impl<'a> Query<'a> {
-    fn parse(text: &'a str) -> Result<Self, Error> {
-        let mut unused = BTreeMap::new();
-        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if unused.insert(name, decode(QUERY, &value.replace('+', " "))?).is_some() {
-                return Err(Error::bad_request(QUERY, format!("has {name:?} more than once")));
-            }
-        }
-        Ok(Self { unused, known: Vec::new() })
-    }
-
-    fn take(&mut self, name: &'static str) -> Option<Bytes> {
-        self.known.push(name);
-        self.unused.remove(name)
-    }
-
-    fn parsed<T>(
-        &mut self,
-        name: &'static str,
-        parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Result<Option<T>, Error> {
-        let parsed = self.take(name).map(|bytes| parse(&String::from_utf8_lossy(&bytes)));
-        parsed.transpose().map_err(|message| Error::bad_request(name, message))
-    }
-
-    fn finish(self) -> Result<(), Error> {
-        let Some(name) = self.unused.keys().next() else { return Ok(()) };
-        let known = self.known.join(", ");
-        let message = format!("has {name:?}, but this request takes only: {known}");
-        Err(Error::bad_request(QUERY, message))
     }
 }

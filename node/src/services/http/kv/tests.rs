@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use annulus_text::encoding::Encoding;
 use annulus_types::limits::VALUE_BYTES;
 use futures_util::stream::{self, StreamExt as _};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -64,10 +65,34 @@ fn input_that_cannot_be_obeyed_is_refused_by_name() {
         ("PUT", "/v1/kv/a", &[("if-unmodified-since", "now")], "if-unmodified-since"),
         ("GET", "/v1/kv?prefix=a", &[("if-none-match", "*")], "prefix"),
         ("DELETE", "/v1/kv?prefix=a", &[], "key"),
+        ("PATCH", "/v1/kv/a", &[], "ttl"),
+        ("PUT", "/v1/txn", &[], "method"),
+        ("POST", "/v1/txn", &[("if-match", "1")], "if-match"),
+        ("POST", "/v1/txn?results=yes", &[], "results"),
+        ("POST", "/v1/watch?consistency=ap", &[], "query"),
+        ("POST", "/v1/watch", &[("content-encoding", "gzip")], "content-encoding"),
+        ("GET", "/v1/lock/a", &[], "method"),
+        ("POST", "/v1/lock/?ttl=1s", &[], "key"),
+        ("POST", "/v1/lock/a", &[], "ttl"),
+        ("POST", "/v1/lock/a?ttl=1s", &[(REQUEST_ID, "a")], REQUEST_ID),
+        ("POST", "/v1/lock/a?lease=00000001-00000001-1&ttl=1s", &[], "query"),
+        ("PUT", "/v1/lock/a?lease=undefined", &[], "lease"),
+        ("DELETE", "/v1/lock/a", &[], "lease"),
     ] {
         let kind = parse(method, uri, headers).unwrap_err().error.kind;
         let is_named = matches!(&kind, ErrorKind::BadRequest { field, .. } if field == expected);
         assert!(is_named, "{method} {uri} {headers:?}: {kind}");
+    }
+}
+
+#[test]
+fn a_watch_needs_one_target_and_no_unknown_field() {
+    let parse = |body: &str| watch::parse(body.as_bytes(), Encoding::Text);
+    let request = parse("\u{feff}{\"prefix\": \"\", \"position\": null}\r\n").unwrap();
+    assert!(request.prefix && request.position.is_empty());
+    assert_eq!(watch::parse(br#"{"key": "/w=="}"#, Encoding::Base64).unwrap().key, [0xff][..]);
+    for body in ["", "{}", r#"{"key": "a", "prefix": "a"}"#, r#"{"key": "a", "from": "w1"}"#] {
+        assert!(parse(body).unwrap_err().to_string().contains("send JSON such as"), "{body}");
     }
 }
 
@@ -101,7 +126,8 @@ async fn with_a_request_id_only_a_stored_outcome_or_invalid_input_is_not_applied
         (Error::refused(ErrorKind::NoQuorum), 503, "unknown"),
         (Error::refused(ErrorKind::Overloaded), 429, "unknown"),
         (Error::refused(ErrorKind::Forbidden), 403, "unknown"),
-        (Error::bad_request("body", "is too short"), 400, "unknown"),
+        (Error::bad_request("body", body::INCOMPLETE), 400, "unknown"),
+        (Error::bad_request("file", "is empty"), 400, "no"),
         (Error::refused(ErrorKind::OpIdReused), 422, "no"),
         (Error::bad_request("ttl", "is too long"), 400, "no"),
     ] {
@@ -123,7 +149,7 @@ fn chunked(chunks: usize, chunk_bytes: usize, pause_ms: u64) -> Body {
 async fn a_body_is_limited_in_size_time_and_memory() {
     let memory = RequestMemory::new(VALUE_BYTES, "client", &prometheus::Registry::new()).unwrap();
     let intake = Intake::new(&memory);
-    let read = async |body| match body::read(body, &intake).await {
+    let read = async |body| match body::read(body, body::Limit::VALUE, &intake).await {
         Ok((value, _)) => Ok(value),
         Err(failure) => Err(failure.into_response().status().as_u16()),
     };
@@ -135,7 +161,7 @@ async fn a_body_is_limited_in_size_time_and_memory() {
     assert_eq!(read(chunked(usize::MAX, 10_000, 1)).await, Err(413));
     assert_eq!(read(chunked(100, 1, 1_000)).await, Err(408));
     assert_eq!(read(chunked(2, 100_000, 6_000)).await, Err(408));
-    let held = body::read(vec![7; VALUE_BYTES].into(), &intake).await.unwrap();
+    let held = body::read(vec![7; VALUE_BYTES].into(), body::Limit::VALUE, &intake).await.unwrap();
     assert_eq!(read(vec![7; VALUE_BYTES].into()).await, Err(429));
     drop(held);
     assert!(read(vec![7; VALUE_BYTES].into()).await.is_ok());

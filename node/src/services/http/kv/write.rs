@@ -1,4 +1,4 @@
-//! Puts and deletes, with their conditions and request ids.
+//! Puts, deletes and changes of a TTL, with their conditions and request ids.
 //!
 //! A call of the `Kv` service can expect only one state. If the key is in another that the condition also allows, the
 //! write is tried again with that state. Each step has a request id of its own, so a repeat follows the stored failures
@@ -14,17 +14,27 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::condition::{Condition, Expect};
-use super::failure::Failure;
+use super::condition::{Condition, Expect, UNREACHABLE_VERSION};
+use super::failure::{self, Failure};
 use super::input::REQUEST_ID;
 use super::{Call, JSON, set};
 
 pub(super) struct Write {
     pub(super) key: Bytes,
     pub(super) condition: Condition,
-    /// `None` deletes the key.
+    /// `None` keeps the value if there is a TTL, and otherwise deletes the key.
     pub(super) value: Option<Bytes>,
     pub(super) ttl_ms: Option<u64>,
+}
+
+impl Write {
+    fn keeps_value(&self) -> bool {
+        self.value.is_none() && self.ttl_ms.is_some()
+    }
+}
+
+pub(super) fn header_with(request_id: u128) -> v1::RequestHeader {
+    v1::RequestHeader { op: Some(v1::OpId::of_request_id(request_id)), ..Default::default() }
 }
 
 impl Call<'_> {
@@ -33,19 +43,26 @@ impl Call<'_> {
         let Some(id) = self.input.request_id else {
             return self.write_in_steps(write, None, deadline).await;
         };
-        let mut response = match self.write_in_steps(write, Some(id), deadline).await {
+        let response = match self.write_in_steps(write, Some(id), deadline).await {
             Ok(response) => response,
             Err(failure) => match failure.error.kind {
                 ErrorKind::PreconditionFailed { .. } => failure.into_response(),
                 // The upgrade is not finished. Older nodes ignore the header, so refusing it would fail working programs.
-                ErrorKind::Unimplemented => {
+                ErrorKind::Unimplemented if !write.keeps_value() => {
                     return self.write_in_steps(write, None, deadline).await;
                 }
                 _ => return Err(failure),
             },
         };
-        response.headers_mut().insert(REQUEST_ID, self.head.headers[REQUEST_ID].clone());
-        Ok(response)
+        Ok(self.echo_request_id(response))
+    }
+
+    /// Says that the request's id, if it has one, was honoured.
+    pub(super) fn echo_request_id(&self, mut response: Response) -> Response {
+        if let Some(id) = self.head.headers.get(REQUEST_ID) {
+            response.headers_mut().insert(REQUEST_ID, id.clone());
+        }
+        response
     }
 
     async fn write_in_steps(
@@ -61,9 +78,7 @@ impl Call<'_> {
                 let stage = "waiting for the key to stay at one version".to_owned();
                 return Err(Error::refused(ErrorKind::DeadlineExceeded { stage }).into());
             }
-            let op = id.map(v1::OpId::of_request_id);
-            let header = op.map(|op| v1::RequestHeader { op: Some(op), ..Default::default() });
-            let failure = match Box::pin(self.step(write, expect, header)).await {
+            let failure = match Box::pin(self.step(write, expect, id.map(header_with))).await {
                 Ok(reply) => return self.written(reply),
                 Err(status) => Failure::from(status),
             };
@@ -71,6 +86,9 @@ impl Call<'_> {
                 return Err(failure);
             };
             let current = current.map(|version| version.0);
+            if current.is_none() && write.keeps_value() {
+                return Ok(failure::not_found());
+            }
             if !write.condition.holds(current) {
                 return Err(failure);
             }
@@ -89,6 +107,12 @@ impl Call<'_> {
         let expected_version =
             if let Expect::Version(version) = expect { Some(version) } else { None };
         let reply = match (write.value.clone(), expect) {
+            (None, _) if write.keeps_value() => {
+                let expected_version =
+                    expected_version.or((expect == Expect::Absent).then_some(UNREACHABLE_VERSION));
+                let expire = v1::ExpireRequest { header, key, ttl_ms, expected_version };
+                kv.expire(self.request(expire)).await?
+            }
             (Some(value), Expect::Anything) => {
                 let put = v1::PutRequest { header, key, value, ttl_ms, ..Default::default() };
                 kv.put(self.request(put)).await?
