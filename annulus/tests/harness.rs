@@ -10,7 +10,7 @@ use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::command::run_options;
 use annulus_harness::process::{PortBlock, WorkDir, wait_until};
 use annulus_harness::report::{Report, Verdict};
-use annulus_harness::run::{Interrupts, run};
+use annulus_harness::run::{Interrupts, Via, run};
 use annulus_harness::secure::{ADMIN, Certificates, Operator, authority};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -256,6 +256,29 @@ async fn lost_write_stale_read_and_dead_cluster_fail_but_an_honest_proxy_passes(
     .await;
     assert!(!died.has_passed() && !died.has_violation(), "{died}");
     assert!(died.error.as_ref().unwrap().starts_with("the cluster is unavailable"), "{died}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a failed run keeps the real directories of its nodes"
+)]
+async fn counter_over_http_fails_without_request_ids() {
+    let counter = async |sends_ids| {
+        let out = WorkDir::new("reports").unwrap();
+        let line = "run --via http --workload counter --nodes 1 --nemesis none --clients 2 --seconds 2 --program";
+        let mut words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        words.push(program().display().to_string());
+        let mut options = run_options(&words, out.path()).unwrap();
+        options.via = Via::Http { sends_ids };
+        Box::pin(run(&options, &mut Interrupts::new(stream::pending()))).await.unwrap()
+    };
+    let (with_ids, without) = tokio::join!(counter(true), counter(false));
+    for kept in without.notes.iter().filter_map(|it| it.split_once("data and logs are in ")) {
+        std::fs::remove_dir_all(kept.1).unwrap();
+    }
+    assert!(with_ids.has_passed(), "{with_ids}");
+    assert_eq!(without.headline(), "Failed: a guarantee was violated in counter", "{without}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

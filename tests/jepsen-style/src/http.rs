@@ -1,15 +1,18 @@
-//! Makes the calls of the `register` workload through the nodes' HTTP key API.
+//! Makes the calls of workloads through the nodes' HTTP API.
 //!
-//! Each call has its own connection, as with `curl`, and is never resent. A client stays with one node, and moves to
-//! the next after a failure.
+//! Each call has its own connection, as with `curl`. A client stays with one node, and moves to the next after a
+//! failure. The calls of `register`, which are here, are never resent.
 //!
 //! Invariant (W4): a call is "not applied" only if its connection was never made, or if the error's JSON has
 //! `"may_have_applied":"no"`. Any other failure is unknown. A reply that no fault explains ends the run.
+
+mod calls;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
+use annulus_runtime::Random;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -27,13 +30,39 @@ const REPLY_MARGIN: Duration = Duration::from_secs(2);
 /// Keeps a client from filling the history while all nodes are down.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
-/// One client. Its calls take keys that have the run's prefix, and need no percent-encoding.
+/// One client. Its calls take keys that have the run's prefix, and need no percent-encoding except for braces.
 pub(crate) struct HttpClient {
     addresses: Vec<String>,
     /// The index of the current node, modulo the number of nodes.
     current: AtomicUsize,
     deadline: Duration,
     failures: Failures,
+    sends_ids: bool,
+    random: Random,
+}
+
+/// A request.
+struct Ask {
+    method: Method,
+    /// What follows `/v1/`, up to a `?` or `&`.
+    path: String,
+    headers: Vec<(HeaderName, String)>,
+    body: String,
+    /// Replaces the client's deadline.
+    timeout: Option<Duration>,
+}
+
+impl Ask {
+    fn new(method: Method, path: String, body: String) -> Self {
+        Self { method, path, headers: Vec::new(), body, timeout: None }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Reply {
+    body: Bytes,
+    /// The ETag, or 0 without one.
+    version: u64,
 }
 
 impl HttpClient {
@@ -42,20 +71,22 @@ impl HttpClient {
         number: usize,
         deadline: Duration,
         failures: &Failures,
+        sends_ids: bool,
     ) -> Self {
         let addresses = cluster.nodes().map(|node| cluster.http(node)).collect();
-        Self { addresses, current: AtomicUsize::new(number), deadline, failures: failures.clone() }
+        let (current, random) = (AtomicUsize::new(number), Random::seeded(number as u64));
+        Self { addresses, current, deadline, failures: failures.clone(), sends_ids, random }
     }
 
     /// Returns the value and its version, or `None` if the key is absent.
     pub(crate) async fn get(&self, key: &str) -> Result<Option<(Bytes, u64)>, Error> {
-        self.call(Method::GET, key, None, String::new()).await
+        let found = self.call(&Ask::new(Method::GET, format!("kv/{key}?"), String::new())).await?;
+        Ok((found.version > 0).then_some((found.body, found.version)))
     }
 
     /// Returns the new version.
     pub(crate) async fn put(&self, key: &str, value: String) -> Result<u64, Error> {
-        let written = self.call(Method::PUT, key, None, value).await?;
-        Ok(written.map_or(0, |(_, version)| version))
+        Ok(self.call(&Ask::new(Method::PUT, format!("kv/{key}?"), value)).await?.version)
     }
 
     /// Writes a key that has `version`, or is absent if that is `None`. Returns the new version.
@@ -65,35 +96,31 @@ impl HttpClient {
         version: Option<u64>,
         value: String,
     ) -> Result<u64, Error> {
-        let condition = match version {
+        let mut ask = Ask::new(Method::PUT, format!("kv/{key}?"), value);
+        ask.headers.push(match version {
             Some(version) => (IF_MATCH, format!("\"{version}\"")),
             None => (IF_NONE_MATCH, "*".to_owned()),
-        };
-        let written = self.call(Method::PUT, key, Some(condition), value).await?;
-        Ok(written.map_or(0, |(_, version)| version))
+        });
+        Ok(self.call(&ask).await?.version)
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
-        self.call(Method::DELETE, key, None, String::new()).await.map(drop)
+        self.call(&Ask::new(Method::DELETE, format!("kv/{key}?"), String::new())).await.map(drop)
     }
 
     /// A call that ends the run never returns, so its outcome stays unknown.
-    async fn call(
-        &self,
-        method: Method,
-        key: &str,
-        condition: Option<(HeaderName, String)>,
-        body: String,
-    ) -> Reply {
+    async fn call(&self, ask: &Ask) -> Result<Reply, Error> {
         let address = &self.addresses[self.current.load(Ordering::Relaxed) % self.addresses.len()];
-        let uri = format!("/v1/kv/{key}?timeout={}ms", self.deadline.as_millis());
-        let mut request = Request::builder().method(&method).uri(&uri).header(HOST, address);
-        if let Some((name, value)) = condition {
+        let (method, timeout) = (&ask.method, ask.timeout.unwrap_or(self.deadline));
+        let path = ask.path.replace('{', "%7B").replace('}', "%7D");
+        let uri = format!("/v1/{path}timeout={}ms", timeout.as_millis().max(1));
+        let mut request = Request::builder().method(method).uri(&uri).header(HOST, address);
+        for (name, value) in &ask.headers {
             request = request.header(name, value);
         }
         let calling = async {
-            match self.send(address, request.body(Full::from(body))?).await {
-                Ok(response) => reply_of(&method, &response),
+            match self.send(address, request.body(Full::from(ask.body.clone()))?).await {
+                Ok(response) => reply_of(ask, &response),
                 Err(error) => Ok(Err(error)),
             }
         };
@@ -107,9 +134,13 @@ impl HttpClient {
         if let Err(error) = &reply
             && !matches!(error.kind, ErrorKind::PreconditionFailed { .. })
         {
-            self.current.fetch_add(1, Ordering::Relaxed);
+            self.move_on();
         }
         reply
+    }
+
+    fn move_on(&self) {
+        self.current.fetch_add(1, Ordering::Relaxed);
     }
 
     #[expect(clippy::disallowed_methods, reason = "the harness calls nodes over real sockets")]
@@ -130,9 +161,6 @@ impl HttpClient {
     }
 }
 
-/// The body and the version, or `None` for a delete or an absent key.
-type Reply = Result<Option<(Bytes, u64)>, Error>;
-
 async fn exchange(stream: TcpStream, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
     // Sockets in TIME_WAIT would slow the proxy down, because it finds its callers in /proc/net/tcp.
     stream.set_zero_linger()?;
@@ -149,24 +177,25 @@ async fn exchange(stream: TcpStream, request: Request<Full<Bytes>>) -> Result<Re
 }
 
 /// Interprets a response. Fails if no fault explains it.
-fn reply_of(method: &Method, response: &Response<Bytes>) -> Result<Reply> {
-    let (status, body) = (response.status().as_u16(), response.body());
+fn reply_of(ask: &Ask, response: &Response<Bytes>) -> Result<Result<Reply, Error>> {
+    let (status, body) = (response.status().as_u16(), response.body().clone());
     if status == 200 {
-        if method == Method::DELETE {
-            return Ok(Ok(None));
+        if ask.method == Method::DELETE || !ask.path.starts_with("kv/") {
+            return Ok(Ok(Reply { body, version: 0 }));
         }
         let etag = response.headers().get(ETAG).context("the reply has no ETag")?.to_str()?;
         let version = etag.trim_matches('"').parse().context("the ETag is not a version")?;
-        return Ok(Ok(Some((body.clone(), version))));
+        return Ok(Ok(Reply { body, version }));
     }
-    let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let kind = match (status, json["kind"].as_str()) {
-        (404, Some("NotFound")) if method == Method::GET => return Ok(Ok(None)),
+        (404, Some("NotFound")) if ask.method == Method::GET => return Ok(Ok(Reply::default())),
+        (409, Some("Locked")) => return Ok(Ok(Reply { body, version: 0 })),
         (412, Some("PreconditionFailed")) => ErrorKind::PreconditionFailed { current: None },
         (408 | 429 | 500 | 503 | 504 | 507, Some(kind)) => {
             ErrorKind::NotReady { reason: kind.to_owned() }
         }
-        _ => bail!("unexpected reply {status}: {}", String::from_utf8_lossy(body)),
+        _ => bail!("unexpected reply {status}: {}", String::from_utf8_lossy(&body)),
     };
     if json["may_have_applied"] == "no" {
         return Ok(Err(Error::refused(kind)));
@@ -194,7 +223,8 @@ mod tests {
             (200, "no ETag", None),
         ] {
             let response = Response::builder().status(status).body(Bytes::from(body)).unwrap();
-            let reply = reply_of(&Method::PUT, &response).ok();
+            let put = Ask::new(Method::PUT, "kv/a?".to_owned(), String::new());
+            let reply = reply_of(&put, &response).ok();
             let outcome = reply.map(|reply| reply.unwrap_err().may_have_applied);
             assert_eq!(outcome, expected, "{status} {body}");
         }

@@ -74,11 +74,11 @@ fn redis_runs_the_workloads_that_it_supports() {
 }
 
 #[test]
-fn http_runs_only_the_register_workload() {
-    for line in ["run", "campaign", "run --workload all", "run --workload register"] {
-        let options = options(&format!("{line} --via http --program BINARY"));
-        assert_eq!(options.workloads, [Kind::Register], "{line}");
-    }
+fn http_runs_the_workloads_that_it_supports() {
+    let workloads = |line| options(&format!("{line} --via http --program BINARY")).workloads;
+    assert_eq!(workloads("run"), [Kind::Register]);
+    assert_eq!(workloads("run --workload lock"), [Kind::Lock]);
+    assert_eq!(workloads("campaign").len(), 5);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn errors_name_the_flag_and_the_remedy() {
         ("run --via python --clients 65", "at most 64"),
         ("run --via redis --workload bank,lock", "bank and transfer; got lock"),
         ("run --via redis --endpoints a:1", "local cluster"),
-        ("run --via http --workload register,bank", "only the workload register; got bank"),
+        ("run --via http --workload register,bank", "lock and transfer; got bank"),
         ("run --via http --endpoints a:1", "local cluster"),
         ("run --secnds 1", "--secnds"),
         ("run --prefix a/", "--endpoints"),

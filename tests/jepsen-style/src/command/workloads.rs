@@ -48,7 +48,7 @@ Examples:
   annulus-harness run --workload bank,lock --nemesis kill,partition --seconds 30
   annulus-harness campaign --via python --python .venv/bin/python
   annulus-harness run --via redis --workload register,counter,bank
-  annulus-harness run --via http --nemesis kill,partition
+  annulus-harness run --via http --workload all --nemesis kill,partition
   annulus-harness run --endpoints db-1:7400,db-2:7400 --prefix test/ --ca ca.pem --token-file test.token";
 
 /// The node is added early, so that later faults have replicas to move.
@@ -77,7 +77,7 @@ enum ViaName {
     Python,
     /// Two Redis gateways, for register, counter and transfer; bank runs transfer
     Redis,
-    /// The nodes' HTTP key API, for register
+    /// The nodes' HTTP API, for register, counter, watch, lock and transfer
     Http,
 }
 
@@ -238,7 +238,7 @@ impl RunArgs {
                     self.endpoints.is_empty(),
                     "--via http needs a local cluster, and cannot be used with --endpoints"
                 );
-                Ok(Via::Http)
+                Ok(Via::Http { sends_ids: true })
             }
         }
     }
@@ -296,14 +296,19 @@ fn redis_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
     Ok(kinds)
 }
 
-/// Returns the workloads to run over HTTP, which has only calls on single keys.
+/// Returns the workloads to run over HTTP.
 fn http_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
-    if requested != all_workloads()
-        && let Some(other) = requested.iter().find(|kind| **kind != Kind::Register)
-    {
-        bail!("--via http supports only the workload register; got {}", other.name());
+    let supported = [Kind::Register, Kind::Counter, Kind::Watch, Kind::Lock, Kind::Transfer];
+    if requested == all_workloads() {
+        return Ok(supported.into());
     }
-    Ok(vec![Kind::Register])
+    if let Some(other) = requested.iter().find(|kind| !supported.contains(kind)) {
+        bail!(
+            "--via http supports the workloads register, counter, watch, lock and transfer; got {}",
+            other.name()
+        );
+    }
+    Ok(requested.into())
 }
 
 fn workloads(list: &str) -> Result<Box<[Kind]>, String> {

@@ -40,7 +40,7 @@ impl Local {
         let mut layout =
             Layout { nodes, proxied, engine: self.engine.clone(), ..Layout::default() };
         // Earlier releases do not have this flag.
-        if matches!(options.via, Via::Http) {
+        if matches!(options.via, Via::Http { .. }) {
             layout.flags.push("--http-kv".to_owned());
         }
         let starting = Box::pin(Cluster::start_with_layout(&self.program, "jepsen", &layout));
@@ -79,9 +79,15 @@ impl Local {
             _ => Default::default(),
         };
         session.own.run.gateways.get_or_init(|| gateways);
-        if matches!(options.via, Via::Http) {
+        if let Via::Http { sends_ids } = options.via {
             let client = |number| {
-                HttpClient::new(cluster, number, options.shape.deadline, &callers.failures)
+                HttpClient::new(
+                    cluster,
+                    number,
+                    options.shape.deadline,
+                    &callers.failures,
+                    sends_ids,
+                )
             };
             let clients = (0..callers.clients.len()).map(client).collect();
             session.own.run.http_clients.get_or_init(|| clients);

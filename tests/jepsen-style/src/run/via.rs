@@ -29,8 +29,8 @@ pub enum Via {
     Python(Interpreter),
     /// The `redis` crate. Even clients call one gateway, and odd ones another. Only for a local cluster.
     Redis,
-    /// The nodes' HTTP key API. Only for a local cluster.
-    Http,
+    /// The nodes' HTTP API. Only for a local cluster. Sending no request ids plants a bug, which checkers must find.
+    Http { sends_ids: bool },
 }
 
 impl fmt::Display for Via {
@@ -42,7 +42,7 @@ impl fmt::Display for Via {
                 write!(f, "python: annulus {version} in {}", program.display())
             }
             Self::Redis => f.write_str("redis: two gateways"),
-            Self::Http => f.write_str("http: the HTTP key API"),
+            Self::Http { .. } => f.write_str("http: the HTTP API"),
         }
     }
 }
@@ -93,7 +93,7 @@ impl Callers {
             let builder = match &options.via {
                 Via::Routed => builder,
                 Via::Forwarded => builder.forwarding(),
-                Via::Redis | Via::Http => return Ok((own.clone(), None)),
+                Via::Redis | Via::Http { .. } => return Ok((own.clone(), None)),
                 Via::Python(python) => {
                     let mut arguments = Value::Object(credentials.python.clone());
                     arguments["endpoints"] = json!(endpoints);

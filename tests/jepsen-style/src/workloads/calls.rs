@@ -169,8 +169,10 @@ impl ClientContext {
         if let (Some(gateway), None) = (self.gateway(), version) {
             return gateway.command(&self.random, "DEL", &key, None).await;
         }
-        if let (Some(http), None) = (self.http(), version) {
-            return http.delete(&key).await;
+        match (self.http(), version) {
+            (Some(http), None) => return http.delete(&key).await,
+            (Some(http), Some(version)) => return http.delete_once(&key, version).await,
+            (None, _) => {}
         }
         if let Some(python) = &self.python {
             return python.call("delete", json!({"key": key, "version": version})).await;

@@ -83,6 +83,10 @@ async fn add(ctx: &ClientContext, name: &str, amount: i64) -> Result<Response, E
     if let Some(gateway) = ctx.gateway() {
         return gateway.command(&ctx.random, "INCRBY", &key, Some(amount.to_string())).await;
     }
+    if let Some(http) = ctx.http() {
+        let committed = http.txn(&[json!({"op": "incr", "key": key, "by": amount})]).await?;
+        return Ok(committed["keys"][0]["value"].as_i64());
+    }
     match &ctx.python {
         Some(python) => python.call("incr", json!({"key": key, "delta": amount})).await,
         None => Ok(ctx.client.incr(key, amount).deadline(ctx.shape.deadline).await?.sum()),

@@ -5,7 +5,7 @@
 //! again after a successor has acquired the lock.
 //!
 //! A Python client works inside the lock's `with` block. It sometimes enters the same lock object again, after the
-//! block or from another thread or task during it.
+//! block or from another thread or task during it. An HTTP client renews its lock to learn whether it still holds it.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -18,13 +18,16 @@ use annulus_types::Fence;
 use anyhow::{Context, Result, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join};
+use hyper::Method;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::calls::lease_id;
 use super::context::{ClientContext, Workload};
 use super::paced::{Rounds, last_number};
 use crate::checkers::lock::{self, Call, Response, Summary};
+use crate::http::HttpClient;
 use crate::journal::{Journal, Timing};
 use crate::python::Object;
 
@@ -114,6 +117,8 @@ enum Held {
         lock: Object,
         block: Block,
     },
+    /// The parameter that names the lease, and the token.
+    Http(String, u64),
 }
 
 /// A running `with` block of a Python lock.
@@ -154,6 +159,7 @@ impl Contender<'_> {
             Ok(match &held {
                 Some(Held::Rust(lock)) => Response::Token(lock.token().0),
                 Some(Held::Python { block, .. }) => Response::Token(block.token),
+                Some(Held::Http(_, token)) => Response::Token(*token),
                 None => Response::Busy,
             })
         });
@@ -162,6 +168,10 @@ impl Contender<'_> {
     }
 
     async fn take(&self, waits: bool) -> Result<Option<Held>, Error> {
+        if let Some(http) = self.ctx.http() {
+            let taken = self.take_over_http(http, waits).await?;
+            return Ok(taken.map(|(lease, token)| Held::Http(lease, token)));
+        }
         let Some(python) = &self.ctx.python else {
             let acquire = self.ctx.client.lock(self.key()).ttl(TTL);
             let lock = if waits {
@@ -183,12 +193,39 @@ impl Contender<'_> {
         Ok(Some(Held::Python { lock, block }))
     }
 
+    async fn take_over_http(
+        &self,
+        http: &HttpClient,
+        waits: bool,
+    ) -> Result<Option<(String, u64)>, Error> {
+        let end = Instant::now() + if waits { MAX_WAIT } else { Duration::ZERO };
+        let (key, mut parameter) = (self.key(), format!("ttl={}s", TTL.as_secs()));
+        loop {
+            let left = end.saturating_duration_since(Instant::now());
+            let claim = http.lock(Method::POST, &key, &parameter, Some(left)).await?;
+            parameter = format!("lease={}", claim.lease);
+            if let Some(token) = claim.token {
+                return Ok(Some((parameter, token)));
+            }
+            if Instant::now() >= end {
+                return http.lock(Method::DELETE, &key, &parameter, None).await.map(|_| None);
+            }
+        }
+    }
+
     /// Writes under the lock, even if it is lost meanwhile, and releases it. After a failed release, it expires.
     async fn work(&self, held: Held) {
         match held {
             Held::Rust(lock) => {
                 self.write_some(lock.token().0, || async { lock.is_lost() }).await;
                 drop(Box::pin(lock.release()).await);
+            }
+            Held::Http(lease, token) => {
+                let (http, key) =
+                    (self.ctx.http().expect("the lock was taken over HTTP"), self.key());
+                let send = |method| Box::pin(http.lock(method, &key, &lease, None));
+                self.write_some(token, || async { send(Method::PUT).await.is_err() }).await;
+                drop(send(Method::DELETE).await);
             }
             Held::Python { lock, block } => {
                 let first = Box::pin(self.run_block(&lock, block));
@@ -233,6 +270,10 @@ impl Contender<'_> {
     async fn pause_past_ttl(&self) -> Option<Response> {
         let (ctx, deadline) = (self.ctx, self.ctx.shape.deadline);
         let acquiring = Box::pin(async {
+            if let Some(http) = ctx.http() {
+                let taken = self.take_over_http(http, true).await?;
+                return Ok(taken.map_or(Response::Busy, |(_, token)| Response::Token(token)));
+            }
             let lease = if let Some(python) = &ctx.python {
                 let grant = python.call::<String>("grant_lease", json!({"ttl": TTL.as_secs()}));
                 lease_id(&grant.await?)?
@@ -259,6 +300,16 @@ impl Contender<'_> {
         let name = format!("{}{id}", data_prefix(lock));
         let fence = self.uses_fences.then(|| Fence::new(self.key(), Revision(token)));
         let writing = Box::pin(async {
+            if let Some(http) = ctx.http() {
+                let guard = json!({"op": "expect_version", "key": self.key(), "version": token});
+                let put = json!({"op": "put", "key": ctx.run.key(&name), "value": ""});
+                return match http.txn(&[guard, put]).await {
+                    Err(error) if matches!(error.kind, ErrorKind::PreconditionFailed { .. }) => {
+                        Ok(Response::Fenced)
+                    }
+                    written => written.map(|_| Response::Written),
+                };
+            }
             match ctx.put_under(&name, String::new(), None, fence).await {
                 Err(error) if matches!(error.kind, ErrorKind::Fenced { .. }) => {
                     Ok(Response::Fenced)

@@ -1,5 +1,6 @@
 //! Transfer workload: a bank with a tag per account. Clients move money with `txn` and `transact`, and audit all
-//! accounts with `txn_get`. Through a Redis gateway, they use `EVAL`, `WATCH` with `MULTI`, and `MGET` instead.
+//! accounts with `txn_get`. Through a Redis gateway, they use `EVAL`, `WATCH` with `MULTI`, and `MGET` instead. Over
+//! HTTP, the audits use the Rust client.
 //!
 //! An account's prefix holds its balance, and the counter of each transfer from it. The counter's key describes the
 //! transfer, so a backup can be checked without the history.
@@ -18,6 +19,7 @@ use super::calls::Stored;
 use super::context::{ClientContext, SETUP_DEADLINE, Workload};
 use super::paced::Turns;
 use crate::checkers::transfer::{self, Call, Ledger, OPENING, Response, Transfer};
+use crate::http::HttpClient;
 use crate::journal::{Journal, Timing};
 use crate::python::instance;
 
@@ -220,6 +222,10 @@ async fn by_txn(
     if bug.is_none() && ctx.random.below(2) == 0 {
         items.reverse();
     }
+    if let Some(http) = ctx.http() {
+        let steps = items.map(|(key, by)| json!({"op": "incr", "key": key, "by": by, "min": 0}));
+        return http.txn(&steps).await.map(drop);
+    }
     if let Some(python) = &ctx.python {
         let items = items.map(|(key, by)| instance("Incr", &json!([key, by, 0])));
         return python.call::<serde_json::Value>("txn", json!({"items": items})).await.map(drop);
@@ -244,6 +250,9 @@ async fn by_txn(
 /// Returns whether the source account had enough money.
 async fn by_transact(ctx: &ClientContext, transfer: Transfer) -> Result<bool, Error> {
     let (keys, amount) = (keys_of(ctx, transfer), transfer.amount);
+    if let Some(http) = ctx.http() {
+        return by_guards(http, &keys, amount).await;
+    }
     if let Some(python) = &ctx.python {
         let arguments =
             json!({"body": "transfer", "keys": keys[..2], "counter": keys[2], "amount": amount});
@@ -265,4 +274,20 @@ async fn by_transact(ctx: &ClientContext, transfer: Transfer) -> Result<bool, Er
         }
     });
     moving.deadline(ctx.shape.deadline).await
+}
+
+/// Like [`by_transact`], with one attempt whose conditions are the versions that it has read.
+async fn by_guards(http: &HttpClient, keys: &[String; 3], amount: i64) -> Result<bool, Error> {
+    let [source, target, counter] = keys;
+    let mut steps = vec![json!({"op": "incr", "key": counter, "by": 1})];
+    for (key, by) in [(source, -amount), (target, amount)] {
+        let (value, version) = http.get(key).await?.unwrap_or_default();
+        let balance = String::from_utf8_lossy(&value).parse().unwrap_or(0) + by;
+        if balance < 0 {
+            return Ok(false);
+        }
+        steps.push(json!({"op": "expect_version", "key": key, "version": version}));
+        steps.push(json!({"op": "put", "key": key, "value": balance.to_string()}));
+    }
+    http.txn(&steps).await.map(|_| true)
 }

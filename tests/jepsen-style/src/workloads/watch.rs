@@ -3,7 +3,7 @@
 //! A watch starts from now or with a listing. It is dropped at random points, even inside the listing, and resumed from
 //! the text form of its position after a pause. It ends with a request for progress, which exposes missing last events.
 
-mod python;
+mod messages;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,14 +13,13 @@ use annulus_client::{ChangeKind, Error, ErrorKind, Position, WatchEvent, Watcher
 use annulus_runtime::Clock;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
-use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
+use self::messages::Messages;
 use super::context::{ClientContext, Workload};
 use super::paced::{Rounds, last_number};
 use crate::checkers::watch::{self, Call, Event, Response, Summary, TAGS};
 use crate::journal::{Journal, Timing};
-use crate::python::Object;
 
 const PREFIX: &str = "watched/";
 /// The maximum number of times that one watch is resumed.
@@ -78,7 +77,10 @@ async fn write(ctx: &ClientContext, journal: &Journal<Call, Response>) {
         }
         let value = ctx.run.fresh_value();
         let put = Box::pin(async {
-            let version = ctx.put(&name, value.to_string()).await?;
+            let version = match ctx.http() {
+                Some(http) => http.put_once(&ctx.run.key(&name), value.to_string()).await?,
+                None => ctx.put(&name, value.to_string()).await?,
+            };
             versions.insert(key, version);
             Ok(Response::Version(version))
         });
@@ -111,7 +113,7 @@ async fn run_watch(
         let mut watcher = started.take()?;
         let limit = 1 + ctx.random.below(MAX_EVENTS);
         let following = Box::pin(async {
-            let events = watcher.follow(limit, is_listing && ctx.client.is_forwarding()).await;
+            let events = watcher.follow(ctx, limit, is_listing && ctx.client.is_forwarding()).await;
             is_listing &= !events.contains(&Event::Synced);
             Ok(Response::Events(events))
         });
@@ -143,7 +145,7 @@ async fn run_watch(
 
 enum AnyWatch {
     Rust(Box<Watcher>),
-    Python(Object),
+    Other(Messages),
 }
 
 impl AnyWatch {
@@ -153,10 +155,8 @@ impl AnyWatch {
         position: Option<&str>,
     ) -> Result<Self, Error> {
         let prefix = ctx.run.key(PREFIX);
-        if let Some(python) = &ctx.python {
-            let arguments =
-                json!({"key": prefix, "prefix": true, "initial": initial, "position": position});
-            return python.open("watch", arguments).await.map(Self::Python);
+        if let Some(watch) = Messages::open(ctx, &prefix, initial, position).await? {
+            return Ok(Self::Other(watch));
         }
         let mut builder = ctx.client.watch_prefix(prefix).deadline(ctx.shape.deadline);
         if let Some(position) = position {
@@ -165,17 +165,22 @@ impl AnyWatch {
         Ok(Self::Rust(Box::new(if initial { builder.initial() } else { builder }.await?)))
     }
 
-    async fn follow(&mut self, limit: u64, is_forwarded_listing: bool) -> Vec<Event> {
+    async fn follow(
+        &mut self,
+        ctx: &ClientContext,
+        limit: u64,
+        is_forwarded_listing: bool,
+    ) -> Vec<Event> {
         match self {
             Self::Rust(watcher) => follow(watcher, limit, is_forwarded_listing).await,
-            Self::Python(watch) => python::follow(watch, limit).await,
+            Self::Other(watch) => messages::follow(ctx, watch, limit).await,
         }
     }
 
     async fn catch_up(&mut self, ctx: &ClientContext, is_listing: bool) -> Vec<Event> {
         match self {
             Self::Rust(watcher) => catch_up(watcher, is_listing).await,
-            Self::Python(watch) => python::catch_up(ctx, watch, is_listing).await,
+            Self::Other(watch) => messages::catch_up(ctx, watch, is_listing).await,
         }
     }
 
@@ -183,10 +188,7 @@ impl AnyWatch {
     async fn close(self) -> Result<String, Error> {
         match self {
             Self::Rust(watcher) => Ok(watcher.position().to_string()),
-            Self::Python(watch) => {
-                let position = watch.ask("position").await;
-                watch.ask::<()>("close").await.and(position)
-            }
+            Self::Other(watch) => watch.close().await,
         }
     }
 }
