@@ -1,6 +1,7 @@
 """Checks that a busy cluster with a constant amount of data needs constant resources.
 
 `steady` replaces all data many times, fits a line to each resource of each node, and compares the keys with a model.
+`request-ids` follows the ids of writes until their space is free again.
 `downgrade` passes one directory back and forth between an earlier release and this build.
 
 Use a release build, on Linux. The load never pauses, because an idle node has other ways to free space.
@@ -8,6 +9,7 @@ Use a release build, on Linux. The load never pauses, because an idle node has o
 
 import argparse
 import csv
+import json
 import math
 import os
 import random
@@ -20,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 from support.backup_log import OWN_KEYS, Service
 from support.clients import install_client, sdk
@@ -32,6 +35,7 @@ from support.waiting import wait_until
 
 MIB = 1 << 20
 SMALL_NODE = ENVIRONMENT | {
+    "ANNULUS_HTTP_KV": "true",
     "ANNULUS_MEMORY": "64MiB",
     "ANNULUS_VERIFY_EVERY": "30s",
     "ANNULUS_WAL_BUDGET": "16MiB",
@@ -65,7 +69,19 @@ MAX_GROWTH = {"dead_mib": 48, "other_files_mib": 32, "memory_mib": 32, "threads"
 # The same for the CPU time per call, as a share of its mean.
 MAX_CPU_GROWTH = 0.5
 
+# A request id is honoured for ten minutes. It is stored for at most twice as long, and then trimmed.
+ID_LIFETIME_S = 600
+ID_COUNT = 2_000
+
 Sample = dict[str, float]
+
+
+def count_once(cluster: Cluster, number: int) -> int:
+    """Increments a counter with `number` as the request id, at any node. Returns the sum."""
+    url = f"http://{HOST}:{random.choice(cluster.ports) + HTTP}/v1/txn?results&timeout=30s"
+    body = json.dumps({"op": "incr", "key": f"requests/{TAGS[1]}", "by": 1}).encode()
+    with urlopen(Request(url, body, {"Idempotency-Key": str(number)}), timeout=60) as reply:
+        return int(json.load(reply)["keys"][0]["value"])
 
 
 class Queues:
@@ -110,7 +126,7 @@ class Queues:
 
 
 class Application(Queues):
-    """Adds sessions, a cache, shrinking values and short-lived clients. The keys in `cached` may be evicted."""
+    """Adds sessions, a cache, shrinking values, request ids and short-lived clients. `cached` may be evicted."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster, TURNOVER_STEPS)
@@ -132,6 +148,10 @@ class Application(Queues):
         self.put(self.model, f"job/{self.tag}/{self.steps:09}", 2, 64 << 10)
         if self.steps > TURNOVER_STEPS:
             self.put(self.model, f"job/{self.tag}/{self.steps - TURNOVER_STEPS:09}", 2, 8)
+        for number in [self.steps, max(1, self.steps - 2 * TURNOVER_STEPS)]:
+            assert count_once(self.cluster, number) == number, f"request {number} was not applied exactly once"
+        self.calls += 2
+        self.model[f"requests/{TAGS[1]}".encode()] = zlib.crc32(b"%d" % self.steps)
         if self.steps % SAMPLE_STEPS == 0:
             self.visit(self.steps // SAMPLE_STEPS)
 
@@ -321,6 +341,28 @@ def check_steady(options: argparse.Namespace, cleanup: ExitStack) -> None:
     assert not failures, f"{failures} limits are exceeded after {options.turnovers} turnovers"
 
 
+def check_request_ids(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = Cluster(options.annulus, "node", SHARDS, cleanup, env=SMALL_NODE)
+    numbers = list(range(1, ID_COUNT + 1))
+
+    def stored_bytes() -> list[float]:
+        return [read_metric(port + HTTP, "annulus_history_bytes") for port in cluster.ports]
+
+    repeat_at = time.monotonic() + ID_LIFETIME_S - 30
+    assert [count_once(cluster, number) for number in numbers] == numbers
+    wait_until("every node counts the ids", lambda: min(stored_bytes()) > 50 * ID_COUNT)
+    print(f"ok: {ID_COUNT} ids take {stored_bytes()[0]:.0f} bytes")
+    cluster.kill(*cluster.nodes)
+    cluster.restart(*cluster.nodes)
+    time.sleep(max(0, repeat_at - time.monotonic()))
+    assert [count_once(cluster, number) for number in numbers] == numbers
+    print("ok: after a crash and nine and a half minutes, every repeat gets its first result")
+    wait_until("the ids are trimmed", lambda: max(stored_bytes()) == 0, 2 * ID_LIFETIME_S, interval_s=5)
+    assert count_once(cluster, 1) == ID_COUNT + 1
+    cluster.kvctl("verify")
+    print("ok: their space comes back without further writes")
+
+
 def check_downgrade(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = Cluster(options.old, "node", SHARDS, cleanup, nodes=1, env=SMALL_NODE)
     steps_per_mib = MIB // (ENTRIES_PER_STEP * ENTRY_BYTES)
@@ -376,7 +418,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--csv", type=os.path.realpath, default=os.devnull, help="a file for the samples of `steady`")
     parser.add_argument("--turnovers", type=int, default=MIN_TURNOVERS, help="each takes 9 s; default: %(default)s")
-    options = parse_options(parser, {"steady": check_steady}, {"downgrade": check_downgrade})
+    parts = {"steady": check_steady, "request-ids": check_request_ids}
+    options = parse_options(parser, parts, {"downgrade": check_downgrade})
     if options.turnovers < MIN_TURNOVERS:
         parser.error(f"a trend needs at least {MIN_TURNOVERS} turnovers")
     install_client()

@@ -104,10 +104,11 @@ const TABLE: &[Check<&str>] = &[
     check("fuzz", "cargo xtask fuzz --seconds 120").after(Build::Fuzz),
     check("growth-24", "HARNESS growth --steps 3,24,3 --clients 4 --merge-after 2s"),
     check("growth-merges", "HARNESS growth --steps 3,10,3 --merge-after 2s"),
-    check("http", "HARNESS run --via http --seconds 60 --think-ms 20 --nemesis kill,partition"),
+    check("http", "HARNESS run --via http --workload all --seconds 60 --think-ms 20 --nemesis kill,partition"),
     check("install-git", "BUILT/bin/annulus demo").after(Build::InstallFromGit),
     check("install-path", "BUILT/bin/annulus demo").after(Build::InstallFromPath),
-    check("interop-ageing", "PYTHON tests/interop/ageing.py NEW --old OLD"),
+    check("interop-ageing", "PYTHON tests/interop/ageing.py NEW steady downgrade --old OLD"),
+    check("interop-ageing-ids", "PYTHON tests/interop/ageing.py NEW request-ids"),
     check("interop-balance", "PYTHON tests/interop/balance.py NEW --old OLD"),
     check("interop-cache", "PYTHON tests/interop/cache.py NEW").with("valkey-server"),
     check("interop-console", "PYTHON tests/interop/console.py NEW").with("chromium"),
@@ -115,6 +116,7 @@ const TABLE: &[Check<&str>] = &[
     check("interop-helm", "PYTHON tests/interop/helm.py NEW")
         .with("etcd helm kube-apiserver kube-controller-manager kube-scheduler kubectl ldd openssl podman strip"),
     check("interop-http_kv", "PYTHON tests/interop/http_kv.py NEW").with("chromium curl nginx node"),
+    check("interop-http_service", "PYTHON tests/interop/http_service.py NEW").with("nginx node"),
     check("interop-large_data-overlap", "PYTHON tests/interop/large_data.py DYNAMIC overlap").with("cc"),
     // The chart's default size would exceed the time limit.
     check("interop-large_data-survive", "PYTHON tests/interop/large_data.py NEW survive --memory-mib=64"),

@@ -1,0 +1,291 @@
+"""Checks transactions, watches and locks over HTTP as a service uses them.
+
+`service` runs the manual's service behind a default nginx on 1,024 shards, through kills, splits and merges.
+`waiters` keeps a thousand watches and locks waiting at one small node, and `few-files` more than it has room for.
+
+Needs nginx and node on PATH, and a hard limit of at least 16,384 open files.
+"""
+
+import argparse
+import http.client
+import json
+import resource
+import shlex
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from support import ROOT
+from support.clients import install_client, sdk
+from support.cluster import Cluster
+from support.network import HOST, fetch, read_metric, reserve_ports
+from support.nodes import HTTP
+from support.processes import ENVIRONMENT, serve
+from support.script import parse_options, require, run_parts
+from support.waiting import wait_until
+
+MIB = 1 << 20
+NODE = ENVIRONMENT | {"ANNULUS_HTTP_KV": "true", "ANNULUS_HTTP_HOSTS": "annulus"}
+# Only the paths and addresses differ from nginx's defaults.
+NGINX = """daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
+http {{
+    access_log off; client_body_temp_path bodies; proxy_temp_path replies;
+    upstream annulus {{ {servers} }}
+    server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://annulus; }} }}
+}}"""
+SETTINGS = 50
+LIMIT_S = 300
+
+WAITERS = 1_000
+LOCKS = 5
+# The smallest budget, and the limit that docs/operations/limits.md gives for it.
+MEMORY, MAX_RSS_BYTES = "64MiB", 256 * MIB
+QUICK_S = 3
+# With this many files, a node's HTTP port has 160 connections.
+FEW_FILES, FEW_WAITERS = 1_024, 76
+
+
+def send(port: int, method: str, path: str, body: bytes | None = None) -> http.client.HTTPConnection:
+    connection = http.client.HTTPConnection(HOST, port, timeout=LIMIT_S)
+    connection.request(method, path, body)
+    return connection
+
+
+def answer(connection: http.client.HTTPConnection) -> tuple[int, Any]:
+    try:
+        response = connection.getresponse()
+        text = response.read().decode()
+        return response.status, json.loads(text) if text[:1] in '{"n0123456789' else text
+    finally:
+        connection.close()
+
+
+def succeed(port: int, method: str, path: str, body: bytes | None = None) -> Any:
+    status, reply = answer(send(port, method, path, body))
+    assert status == 200, (method, path, status, reply)
+    return reply
+
+
+def start_service(cluster: Cluster, cleanup: ExitStack) -> int:
+    proxy, port = reserve_ports(cleanup), reserve_ports(cleanup)
+    servers = " ".join(f"server {HOST}:{base + HTTP};" for base in cluster.ports)
+    Path("nginx.conf").write_text(NGINX.format(servers=servers, port=proxy))
+    command = ["nginx", "-p", str(Path.cwd()), "-c", "nginx.conf"]
+    serve("nginx", command, lambda: fetch(proxy, "readyz"), cleanup)
+    manual = (ROOT / "docs/any-language.md").read_text()
+    source = manual.split("\n### A whole service\n")[1].split("```js\n")[1].split("```")[0]
+    Path("shop.mjs").write_text(source.replace("8080", str(port)))
+    env = ENVIRONMENT | {"KV_URL": f"http://{HOST}:{proxy}"}
+    serve("shop", ["node", "shop.mjs"], lambda: fetch(port, "settings"), cleanup, env=env)
+    return port
+
+
+class Users:
+    """Uses the service and the Python client at once. Each list has the results of the acknowledged calls."""
+
+    def __init__(self, cluster: Cluster, port: int) -> None:
+        self.client, self.port = cluster.client, port
+        self.session = succeed(port, "POST", "/login/ada")
+        self.visits: list[int] = []
+        self.http_invoices: list[int] = []
+        self.python_invoices: list[int] = []
+        self.settings: list[tuple[str, int]] = []
+        self.is_stopped = threading.Event()
+
+    def visit(self) -> None:
+        self.visits.append(succeed(self.port, "POST", "/visit"))
+        assert succeed(self.port, "GET", f"/whoami/{self.session}") == "ada"
+
+    def invoice_over_http(self) -> None:
+        status, reply = answer(send(self.port, "POST", "/invoice"))
+        # An outage can outlast the lock's TTL.
+        assert status == 200 or reply.startswith("412"), reply
+        if status == 200:
+            self.http_invoices.append(reply)
+
+    def invoice_in_python(self) -> None:
+        with suppress(sdk().Fenced, sdk().LeaseEnded), self.client.lock("invoice/lock", ttl=10) as lock:
+            last = self.client.get("invoice/last")
+            number = int(last.value) + 1 if last else 1
+            self.client.put("invoice/last", str(number), fence=lock.fence)
+            self.python_invoices.append(number)
+
+    def change_setting(self) -> None:
+        number = len(self.settings)
+        key = f"settings/{number % SETTINGS}"
+        self.client.put(key, str(number))
+        self.settings.append((key, number))
+
+    def repeat(self, action: Callable[[], None]) -> None:
+        while not self.is_stopped.wait(0.02):
+            action()
+
+    def progress(self) -> list[int]:
+        return [len(results) for results in [self.visits, self.http_invoices, self.python_invoices, self.settings]]
+
+
+def printed_settings() -> list[tuple[str, int]]:
+    lines = (line.split() for line in Path("shop.log").read_text().splitlines())
+    return [(words[1], int(words[2])) for words in lines if words[:1] == ["put"] and words[1].startswith("settings/")]
+
+
+def disturb(cluster: Cluster, proceed: Callable[[], None]) -> None:
+    def groups() -> int:
+        return len(cluster.kvctl("groups"))
+
+    def kill_each() -> None:
+        for node in cluster.nodes:
+            cluster.kill(node)
+            proceed()
+            cluster.restart(node)
+            proceed()
+
+    kill_each()
+    before = groups()
+    for number in range(48):
+        cluster.client.put(f"filler/{number}", bytes(128 << 10))
+    cluster.kvctl("settings set max_group_bytes 1MiB --yes")
+    wait_until("groups are split", lambda: groups() >= before + 2, LIMIT_S, interval_s=1)
+    cluster.kvctl("settings set max_group_bytes 4GiB --yes")
+    kill_each()
+    most = groups()
+    cluster.kvctl("settings set merge_after 1s --yes")
+    wait_until("groups are merged", lambda: groups() <= most - 2, LIMIT_S, interval_s=1)
+    proceed()
+    print(f"ok: the service has kept working through six kills, and {before}, {most} and {groups()} groups")
+
+
+def check_service(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = Cluster(options.annulus, "node", 1_024, cleanup, env=NODE)
+    cluster.client.put("settings/0", "-1")
+    port = start_service(cluster, cleanup)
+    wait_until("the settings are listed", lambda: succeed(port, "GET", "/settings") == {"settings/0": "-1"})
+    users = Users(cluster, port)
+    actions = [users.visit, users.visit, users.change_setting, users.invoice_in_python] + [users.invoice_over_http] * 2
+    with ThreadPoolExecutor(len(actions)) as pool:
+        tasks = [pool.submit(users.repeat, action) for action in actions]
+
+        def proceed() -> None:
+            before = users.progress()
+
+            def has_proceeded() -> bool:
+                assert not any(task.done() and task.result() is None for task in tasks)
+                return all(now >= then + 10 for now, then in zip(users.progress(), before, strict=True))
+
+            wait_until("every user makes progress", has_proceeded, LIMIT_S)
+
+        try:
+            disturb(cluster, proceed)
+        finally:
+            users.is_stopped.set()
+        for task in tasks:
+            task.result()
+    invoices = users.http_invoices + users.python_invoices
+    for key, numbers in [("visits", users.visits), ("invoice/last", invoices)]:
+        assert sorted(numbers) == list(range(1, int(cluster.client.get(key).value) + 1)), f"{key} is not exact"
+    wanted = [("settings/0", -1), *users.settings]
+    wait_until("the watch has every change", lambda: len(printed_settings()) >= len(wanted))
+    # A stable sort keeps the order of each key's changes.
+    assert sorted(printed_settings(), key=lambda it: it[0]) == sorted(wanted, key=lambda it: it[0])
+    assert succeed(port, "GET", "/settings") == {key: str(value) for key, value in wanted}
+    assert succeed(port, "GET", "/whoami/nobody") is None
+    print("ok: {} visits, {} invoices over HTTP, {} in Python and {} settings are exact".format(*users.progress()))
+
+
+class Crowd:
+    """Holds a few locks at one node, and measures how that node treats their holders while others wait."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.leases = [succeed(port, "POST", f"/v1/lock/{lock}?ttl=10m")["lease"] for lock in range(LOCKS)]
+        position = succeed(port, "POST", "/v1/watch", b'{"prefix": "news/"}')["position"]
+        self.poll = json.dumps({"prefix": "news/", "position": position}).encode()
+        self.peak_bytes = self.slowest_s = 0.0
+
+    def wait(self, number: int) -> http.client.HTTPConnection:
+        if number % 2:
+            return send(self.port, "POST", "/v1/watch?timeout=60s", self.poll)
+        return send(self.port, "POST", f"/v1/lock/{number % LOCKS}?ttl=10m&timeout=60s")
+
+    def probe(self) -> None:
+        renewals = [("PUT", f"/v1/lock/{lock}?lease={lease}") for lock, lease in enumerate(self.leases)]
+        for method, path in [("GET", "/healthz"), ("GET", "/readyz"), *renewals]:
+            started = time.monotonic()
+            succeed(self.port, method, path)
+            self.slowest_s = max(self.slowest_s, time.monotonic() - started)
+        self.peak_bytes = max(self.peak_bytes, read_metric(self.port, "annulus_process_resident_bytes"))
+
+    def probe_until(self, what: str, is_done: Callable[[], bool]) -> None:
+        def probed() -> bool:
+            self.probe()
+            return is_done()
+
+        wait_until(what, probed, LIMIT_S)
+
+
+def check_waiters(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = Cluster(options.annulus, "node", 128, cleanup, env=NODE | {"ANNULUS_MEMORY": MEMORY})
+    crowd = Crowd(cluster.ports[0] + HTTP)
+    waiting = [crowd.wait(number) for number in range(WAITERS)]
+    crowd.probe_until("the locks have queues", lambda: cluster.client.count("") == LOCKS + WAITERS // 2)
+    print(f"ok: {WAITERS} wait in {crowd.peak_bytes / MIB:.0f} MiB, and other calls take {crowd.slowest_s:.2f} s")
+
+    def receive(connection: http.client.HTTPConnection) -> None:
+        status, reply = answer(connection)
+        while status in (429, 503) or (status == 200 and not reply["events"]):
+            status, reply = answer(crowd.wait(1))
+        assert [len(event["value"]) for event in reply["events"]] == [MIB], status
+
+    def take_turn(number: int) -> tuple[int, int]:
+        status, reply = answer(waiting[number])
+        path = f"/v1/lock/{number % LOCKS}?lease={reply['lease']}"
+        while status == 409:
+            status, reply = answer(send(crowd.port, "POST", path))
+        succeed(crowd.port, "DELETE", path)
+        return number % LOCKS, reply["token"]
+
+    with ThreadPoolExecutor(WAITERS // 2) as pool:
+        received = [pool.submit(receive, connection) for connection in waiting[1::2]]
+        cluster.client.put("news/1", b"x" * MIB)
+        crowd.probe_until("every watch has the value", lambda: all(task.done() for task in received))
+        for task in received:
+            task.result()
+        for lock, lease in enumerate(crowd.leases):
+            succeed(crowd.port, "DELETE", f"/v1/lock/{lock}?lease={lease}")
+        turns = set(pool.map(take_turn, range(0, WAITERS, 2)))
+    summary = f"a peak RSS of {crowd.peak_bytes / MIB:.0f} MiB, and other calls within {crowd.slowest_s:.2f} s"
+    assert len(turns) == WAITERS // 2 and crowd.peak_bytes < MAX_RSS_BYTES and crowd.slowest_s < QUICK_S, summary
+    print(f"ok: every watch gets 1 MiB and every waiter its lock, with {summary}")
+
+
+def check_few_files(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    wrapper = Path("annulus").absolute()
+    wrapper.write_text(f'#!/bin/sh\nulimit -n {FEW_FILES}\nexec {shlex.quote(options.annulus)} "$@"\n')
+    wrapper.chmod(0o755)
+    cluster = Cluster(str(wrapper), "node", 8, cleanup, nodes=1, env=NODE)
+    crowd = Crowd(cluster.ports[0] + HTTP)
+    for number in range(FEW_WAITERS):
+        cleanup.callback(crowd.wait(2 * number).close)
+    crowd.probe_until("the locks have queues", lambda: cluster.client.count("") == LOCKS + FEW_WAITERS)
+    for number in range(4 * FEW_WAITERS):
+        status, reply = answer(crowd.wait(number))
+        assert (status, reply["limit"]) == (429, "watches"), reply
+    crowd.probe()
+    print(f"ok: after {FEW_WAITERS} waiters, others are refused, and renewals take {crowd.slowest_s:.2f} s")
+
+
+def main() -> None:
+    parts = {"service": check_service, "waiters": check_waiters, "few-files": check_few_files}
+    options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
+    require("nginx", "node")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (16_384, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    install_client()
+    run_parts(options)
+
+
+if __name__ == "__main__":
+    main()
