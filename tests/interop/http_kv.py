@@ -90,6 +90,8 @@ def check_openapi(cluster: WebCluster) -> None:
     options = "--checks all --seed 1 --max-examples 100 --generation-database none --max-redirects 0 --no-color"
     # A schema cannot say which tokens are valid or which parameters go together, so some valid requests get a 400.
     options += " --exclude-checks positive_data_acceptance"
+    # Locks and watches wait.
+    options += " --max-response-time 65 --request-timeout 65"
     command = [sys.executable, "-m", "schemathesis.cli", "run", ROOT / "docs/reference/openapi.yaml", *options.split()]
     subprocess.run([*command, "--url", cluster.url], env=ENVIRONMENT, timeout=5 * TIMEOUT_S, check=True)
     assert json.loads(succeed(cluster.port + 2, "GET", "/v1/kv?prefix="))["entries"], "no generated write succeeded"

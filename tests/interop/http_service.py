@@ -2,6 +2,7 @@
 
 `service` runs the manual's service behind a default nginx on 1,024 shards, through kills, splits and merges.
 `waiters` keeps a thousand watches and locks waiting at one small node, and `few-files` more than it has room for.
+`rights` uses locks under access control and a rate limit.
 
 Needs nginx and node on PATH, and a hard limit of at least 16,384 open files.
 """
@@ -10,7 +11,9 @@ import argparse
 import http.client
 import json
 import resource
+import select
 import shlex
+import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -59,7 +62,9 @@ def answer(connection: http.client.HTTPConnection) -> tuple[int, Any]:
     try:
         response = connection.getresponse()
         text = response.read().decode()
-        return response.status, json.loads(text) if text[:1] in '{"n0123456789' else text
+        with suppress(ValueError):
+            return response.status, json.loads(text)
+        return response.status, text
     finally:
         connection.close()
 
@@ -201,6 +206,7 @@ class Crowd:
 
     def __init__(self, port: int) -> None:
         self.port = port
+        wait_until("the node is ready", lambda: fetch(port, "readyz"))
         self.leases = [succeed(port, "POST", f"/v1/lock/{lock}?ttl=10m")["lease"] for lock in range(LOCKS)]
         position = succeed(port, "POST", "/v1/watch", b'{"prefix": "news/"}')["position"]
         self.poll = json.dumps({"prefix": "news/", "position": position}).encode()
@@ -227,11 +233,19 @@ class Crowd:
         wait_until(what, probed, LIMIT_S)
 
 
+def select_answered(connections: list[http.client.HTTPConnection]) -> list[tuple[int, int]]:
+    poller = select.poll()
+    for connection in connections:
+        poller.register(connection.sock, select.POLLIN)
+    return poller.poll(0)
+
+
 def check_waiters(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = Cluster(options.annulus, "node", 128, cleanup, env=NODE | {"ANNULUS_MEMORY": MEMORY})
     crowd = Crowd(cluster.ports[0] + HTTP)
     waiting = [crowd.wait(number) for number in range(WAITERS)]
     crowd.probe_until("the locks have queues", lambda: cluster.client.count("") == LOCKS + WAITERS // 2)
+    assert not select_answered(waiting), "some requests have not waited"
     print(f"ok: {WAITERS} wait in {crowd.peak_bytes / MIB:.0f} MiB, and other calls take {crowd.slowest_s:.2f} s")
 
     def receive(connection: http.client.HTTPConnection) -> None:
@@ -278,8 +292,41 @@ def check_few_files(options: argparse.Namespace, cleanup: ExitStack) -> None:
     print(f"ok: after {FEW_WAITERS} waiters, others are refused, and renewals take {crowd.slowest_s:.2f} s")
 
 
+def check_rights(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = Cluster(options.annulus, "node", 8, cleanup, tls=True, env=NODE)
+    cluster.auth("role grant shop readwrite --prefix shop/")
+    for line in ["user add admin admin", "user add ada shop", "user add bob shop", "enable"]:
+        cluster.auth(line)
+    tokens = {user: cluster.auth(f"token create {user} -o value").strip() for user in ["ada", "bob"]}
+    tls = ssl.create_default_context(cafile="node/ca.pem")
+
+    def call(user: str, method: str, path: str) -> tuple[int, Any]:
+        connection = http.client.HTTPSConnection(HOST, cluster.ports[0] + HTTP, timeout=LIMIT_S, context=tls)
+        connection.request(method, f"/v1/lock/{path}", headers={"Authorization": f"Bearer {tokens[user]}"})
+        return answer(connection)
+
+    def leases() -> int:
+        return len(cluster.attempt("lease list -o value").stdout.split())
+
+    wait_until("the node has the tokens", lambda: call("bob", "POST", "payroll?ttl=1h")[0] == 403)
+    held = f"shop/lock?lease={call('ada', 'POST', 'shop/lock?ttl=1h')[1]['lease']}"
+    assert [call("bob", method, held)[0] for method in ["POST", "PUT", "DELETE"]] == [403] * 3
+    assert call("ada", "PUT", held)[0] == 200
+    cluster.auth("user limit bob 3")
+
+    def is_throttled() -> bool:
+        status, reply = call("bob", "POST", "shop/lock?ttl=1h&timeout=1ms")
+        if status == 409:
+            wait_until("bob leaves", lambda: call("bob", "DELETE", f"shop/lock?lease={reply['lease']}")[0] == 200)
+        return status == 429
+
+    wait_until("bob's limit applies", is_throttled, interval_s=1)
+    wait_until("the leases of failed requests are revoked", lambda: leases() == 1)
+    print("ok: a lock needs rights to its key and its lease, and a refused or throttled request leaves no lease")
+
+
 def main() -> None:
-    parts = {"service": check_service, "waiters": check_waiters, "few-files": check_few_files}
+    parts = {"service": check_service, "waiters": check_waiters, "few-files": check_few_files, "rights": check_rights}
     options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
     require("nginx", "node")
     resource.setrlimit(resource.RLIMIT_NOFILE, (16_384, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))

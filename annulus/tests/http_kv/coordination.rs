@@ -16,6 +16,7 @@ pub(super) async fn check(cluster: &Cluster, client: &Client) {
     Box::pin(a_ttl_is_renewed_without_the_value(&curl)).await;
     Box::pin(polls_miss_no_event(&curl, &other)).await;
     Box::pin(locks_share_the_queue_of_the_library(&curl, &other, client)).await;
+    Box::pin(waiters_take_turns(&curl)).await;
     Box::pin(lost_and_abandoned_locks_end(&curl, client)).await;
 }
 
@@ -166,6 +167,24 @@ async fn locks_share_the_queue_of_the_library(curl: &Curl, other: &Curl, client:
     assert!(last.unwrap().token().0 > token);
 }
 
+async fn waiters_take_turns(curl: &Curl) {
+    let join = async |key: &str| {
+        let reply = curl.call("POST", &format!("lock/{key}?ttl=1h&timeout=1ms"), "", b"").await;
+        (reply.status, path_after(key, &reply) + "&timeout=60s")
+    };
+    let status = async |method, path: &str| curl.call(method, path, "", b"").await.status;
+    let ((_, holder), (_, first), (_, second)) =
+        (join("%7Bq%7Da").await, join("%7Bq%7Da").await, join("%7Bq%7Da").await);
+    for method in ["PUT", "POST"] {
+        assert_eq!(status(method, &holder.replace("%7Da", "%7Db")).await, 412, "another lock");
+    }
+    assert_eq!((status("PUT", &holder).await, status("DELETE", &holder).await), (200, 200));
+    assert_eq!(status("POST", &second.replace("60s", "1ms")).await, 409);
+    assert_eq!(join("%7Bq%7Da").await.0, 409);
+    assert_eq!((status("POST", &first).await, status("DELETE", &first).await), (200, 200));
+    assert_eq!(status("POST", &second).await, 200);
+}
+
 async fn lost_and_abandoned_locks_end(curl: &Curl, client: &Client) {
     let held = curl.call("POST", "lock/task?ttl=1h", "", b"").await;
     tokio::select! {
@@ -174,7 +193,7 @@ async fn lost_and_abandoned_locks_end(curl: &Curl, client: &Client) {
     }
     wait_for_waiters(client, "task", 0).await;
     client.delete("task").await.unwrap();
-    for method in ["PUT", "POST"] {
+    for method in ["POST", "PUT"] {
         assert_eq!(curl.call(method, &path_after("task", &held), "", b"").await.status, 412);
     }
     assert_eq!(curl.call("POST", "lock/task?ttl=1s", "", b"").await.status, 200);

@@ -24,6 +24,8 @@ const FORMAT_HINT: &str = r#"; write one JSON object per line, such as {"op": "d
 const QUOTES_HINT: &str = "; replace the typographic quotes with straight ones (\")";
 /// Ends the parsing early. It is well above the limits, so that their errors can usually say how many steps there are.
 const MAX_STEPS: usize = 10 * TXN_KEYS;
+/// How much an error keeps of a message that may quote the input.
+const MAX_QUOTE_BYTES: usize = 512;
 
 /// One change or condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,8 +71,8 @@ struct Record {
     key: String,
     value: Option<String>,
     ttl: Option<String>,
-    keep_ttl: Option<bool>,
-    version: Option<u64>,
+    keep_ttl: Option<Scalar>,
+    version: Option<Scalar>,
     by: Option<Scalar>,
     min: Option<Scalar>,
     max: Option<Scalar>,
@@ -87,7 +89,8 @@ enum RecordOp {
     ExpectVersion,
 }
 
-/// A JSON value other than an array or an object.
+/// A JSON value other than an array or an object. Its type is checked later, because serde's error would quote a
+/// string at up to six times its size.
 struct Scalar(Value);
 
 impl<'de> Deserialize<'de> for Scalar {
@@ -102,7 +105,11 @@ impl Visitor<'_> for ScalarVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a number")
+        f.write_str("a single value")
+    }
+
+    fn visit_bool<E>(self, flag: bool) -> Result<Value, E> {
+        Ok(flag.into())
     }
 
     fn visit_i64<E>(self, number: i64) -> Result<Value, E> {
@@ -132,6 +139,13 @@ fn integer(field: &str, number: Option<Scalar>) -> Result<Option<i64>, Error> {
     number.map(|number| number.0.as_i64().ok_or_else(invalid)).transpose()
 }
 
+fn ttl_of(text: &str) -> Result<Duration, Error> {
+    if text.len() > MAX_QUOTE_BYTES {
+        return Err(Error::bad_request("ttl", "is too long; use a duration such as 30s"));
+    }
+    parse_duration(text).map_err(|why| Error::bad_request("ttl", why))
+}
+
 impl Record {
     fn into_step(mut self, encoding: Encoding) -> Result<Step, Error> {
         let missing = |field| Error::bad_request(field, "is required for this \"op\"");
@@ -139,10 +153,11 @@ impl Record {
         let step = match self.op {
             RecordOp::Put => {
                 let value = self.value.take().ok_or_else(|| missing("value"))?;
-                let ttl = self.ttl.take().as_deref().map(parse_duration).transpose();
-                let ttl = ttl.map_err(|why| Error::bad_request("ttl", why))?;
+                let ttl = self.ttl.take().as_deref().map(ttl_of).transpose()?;
                 let value = encoding.decode("value", &value)?;
-                match (self.keep_ttl.take(), ttl) {
+                let not_a_flag = || Error::bad_request("keep_ttl", "must be true or false");
+                let keeps = self.keep_ttl.take().map(|it| it.0.as_bool().ok_or_else(not_a_flag));
+                match (keeps.transpose()?, ttl) {
                     (Some(true), None) => Step::PutKeepTtl(key, value),
                     (Some(true), Some(_)) => {
                         return Err(Error::bad_request("keep_ttl", "cannot be combined with ttl"));
@@ -161,6 +176,9 @@ impl Record {
             RecordOp::ExpectPresent => Step::ExpectPresent(key),
             RecordOp::ExpectVersion => {
                 let version = self.version.take().ok_or_else(|| missing("version"))?;
+                let why = "must be a whole number of at least 0, without quotes";
+                let version =
+                    version.0.as_u64().ok_or_else(|| Error::bad_request("version", why))?;
                 Step::ExpectVersion(key, Revision(version))
             }
         };
@@ -256,10 +274,11 @@ impl Parser<'_> {
     }
 
     fn object(&mut self) -> Result<(), Error> {
-        let is_object = self.peek() == Some('{');
+        if self.peek() != Some('{') {
+            return Err(self.expected("an object"));
+        }
         let mut records = serde_json::Deserializer::from_str(self.rest).into_iter::<Record>();
-        let record =
-            records.next().filter(|_| is_object).ok_or_else(|| self.expected("an object"))?;
+        let record = records.next().expect("the text is not empty");
         self.push(record.map_err(|error| self.explain(&error))?, records.byte_offset())
     }
 
@@ -288,6 +307,7 @@ impl Parser<'_> {
     fn explain(&self, error: &serde_json::Error) -> Error {
         let message = error.to_string();
         let what = message.rsplit_once(" at line ").map_or(message.as_str(), |(what, _)| what);
+        let what = &what[..what.floor_char_boundary(MAX_QUOTE_BYTES)];
         let lines_below = error.line().saturating_sub(1);
         let position = match (lines_below, error.column()) {
             (0, column) => format!("column {}", self.column - 1 + column),
@@ -385,11 +405,20 @@ mod tests {
         let zeros = format!("[{}", "0,".repeat(100));
         for (file, expected) in [
             (r#"["delete","k"]"#.repeat(MAX_STEPS + 1), "over 10000 operations"),
-            (format!(r#"{{"op": "incr", "key": "k", "by": {zeros}"#), "expected a number"),
+            (format!(r#"{{"op": "incr", "key": "k", "by": {zeros}"#), "expected a single value"),
+            (
+                format!(r#"{{"op": "expect_version", "key": "k", "version": "{zeros}"}}"#),
+                "version: must",
+            ),
+            (
+                format!(r#"{{"op": "put", "key": "k", "value": "", "keep_ttl": "{zeros}"}}"#),
+                "true or false",
+            ),
+            (format!(r#"{{"{}": 1}}"#, zeros.repeat(100)), "unknown field"),
             (format!(r#"["put", "k", {zeros}"#), "expected an object at column 2"),
         ] {
             let error = parse(file.as_bytes(), Encoding::Text).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
+            assert!(error.contains(expected) && error.len() < 2 * MAX_QUOTE_BYTES, "{error}");
         }
     }
 

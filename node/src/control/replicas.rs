@@ -27,6 +27,8 @@ use crate::view::ClusterView;
 
 /// The interval between two rounds of [`annulus_raft::Remains::resolve`].
 const REMAINS_INTERVAL: Duration = Duration::from_secs(1);
+/// A new group without a majority delays the shards of the others for at most this long.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens, closes and destroys the replicas of this node.
 pub(crate) struct Replicas {
@@ -198,10 +200,7 @@ impl Replicas {
                 let Some(group) = host.group(id).filter(|group| group.status().lease_valid) else {
                     continue;
                 };
-                // A new group starts at version 1, whose writer ids can collide, so it must not serve calls yet.
-                if let Some(version) = host.cluster_version()
-                    && group.upgrade_version(version, || Ok(())).await.is_ok()
-                {
+                if upgrade_new_group(&host, &group).await {
                     propose_shards(&table, &missing, &group).await;
                 }
             }
@@ -299,6 +298,19 @@ pub(crate) fn initial_members_if_home(
     route.members.iter().map(|member| (member.replica, member.node)).collect()
 }
 
+/// Returns whether the group has the cluster's state machine version. It starts at version 1, whose writer ids can
+/// collide, and must not serve calls before.
+async fn upgrade_new_group(host: &Host, group: &Arc<Group>) -> bool {
+    let Some(version) = host.cluster_version() else { return false };
+    let upgraded =
+        tokio::time::timeout(PROPOSAL_TIMEOUT, group.upgrade_version(version, || Ok(())));
+    let upgraded = upgraded.await;
+    if let Ok(Err(error)) = &upgraded {
+        tracing::info!(group = %group.id(), version, %error, "failed to upgrade a new group; retrying");
+    }
+    matches!(upgraded, Ok(Ok(())))
+}
+
 async fn propose_shards(table: &RoutingTable, missing: &[&ShardRoute], group: &Group) {
     let Ok(count) = u16::try_from(MICRO_SLICES as usize / table.shards.len().max(1)) else {
         return;
@@ -306,7 +318,7 @@ async fn propose_shards(table: &RoutingTable, missing: &[&ShardRoute], group: &G
     let creations = missing.iter().map(|shard| async {
         let first = u16::try_from(shard.slice).unwrap_or(u16::MAX).saturating_mul(count);
         let op = Op::Create(Create { first, count, epoch: shard.epoch });
-        let created = group.propose(shard.id, op.encode(), Duration::from_secs(2)).await;
+        let created = group.propose(shard.id, op.encode(), PROPOSAL_TIMEOUT).await;
         if let Err(error) = &created {
             tracing::info!(group = %group.id(), shard = %shard.id, %error, "failed to create a shard; retrying");
         }

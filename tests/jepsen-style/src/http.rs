@@ -16,7 +16,7 @@ use annulus_runtime::Random;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
-use hyper::header::{ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{CONTENT_LENGTH, ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -115,6 +115,7 @@ impl HttpClient {
         let path = ask.path.replace('{', "%7B").replace('}', "%7D");
         let uri = format!("/v1/{path}timeout={}ms", timeout.as_millis().max(1));
         let mut request = Request::builder().method(method).uri(&uri).header(HOST, address);
+        request = request.header(CONTENT_LENGTH, ask.body.len());
         for (name, value) in &ask.headers {
             request = request.header(name, value);
         }

@@ -250,7 +250,7 @@ mod tests {
             (r#"{"op": "put", "key": "k", "value": "v", "ttl": "30"}"#, "ttl"),
             (r#"{"op": "delete", "key": "k", "value": "v"}"#, "value"),
             (r#"{"op": "delete", "key": ""}"#, "must not be empty"),
-            (r#"{"op": "expect_version", "key": "k", "version": -1}"#, "-1"),
+            (r#"{"op": "expect_version", "key": "k", "version": -1}"#, "version: must be"),
         ] {
             let file = format!("{{\"op\": \"delete\", \"key\": \"k\"}}\n{line}\n");
             let error = parse(file.as_bytes(), Encoding::Text).unwrap_err();

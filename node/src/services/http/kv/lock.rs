@@ -20,10 +20,15 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
+use tonic::Request;
 
 use super::failure::{self, Failure};
 use super::{Call, JSON};
+
+/// After this many attempts, an abandoned lease is left to expire.
+const REVOKE_ATTEMPTS: usize = 60;
+const REVOKE_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum LockAction {
@@ -37,7 +42,9 @@ pub(super) enum LockAction {
 /// A lock, and one caller's claim to it.
 struct Claim {
     key: Bytes,
+    /// The prefix of all tickets, and the key of the caller's.
     tickets: Bytes,
+    ticket: Bytes,
     lease: String,
 }
 
@@ -51,10 +58,20 @@ impl Drop for Abandoned<'_> {
     fn drop(&mut self) {
         let Some(lease) = self.lease.take() else { return };
         let request = self.call.request(v1::RevokeLeaseRequest { lease, ..Default::default() });
-        let kv = self.call.api.kv.clone();
-        self.call.api.view.local.env.tasks.spawn("abandoned lock", OnEnd::Ignore, async move {
-            // If this fails, the lease expires.
-            drop(kv.revoke_lease(request).await);
+        let (kv, (metadata, extensions, revoke)) = (self.call.api.kv.clone(), request.into_parts());
+        // What has failed the request, such as a rate limit or an outage, often fails the first attempts too.
+        let tasks = self.call.api.view.local.env.tasks.clone();
+        tasks.clone().spawn("abandoned lock", OnEnd::Ignore, async move {
+            for _ in 0..REVOKE_ATTEMPTS {
+                let request =
+                    Request::from_parts(metadata.clone(), extensions.clone(), revoke.clone());
+                if kv.revoke_lease(request).await.is_ok() {
+                    return;
+                }
+                if timeout(REVOKE_PAUSE, tasks.stop_requested()).await.is_ok() {
+                    return;
+                }
+            }
         });
     }
 }
@@ -68,20 +85,22 @@ impl Call<'_> {
             if lease.token() != token && token.0 != 0 {
                 return Err(Error::bad_request("lease", "belongs to another lock"));
             }
-            Ok(Claim { key: key.clone(), tickets: tickets.clone(), lease: lease.to_string() })
+            let lease = lease.to_string();
+            let ticket = [&tickets[..], lease.as_bytes()].concat().into();
+            Ok(Claim { key: key.clone(), tickets: tickets.clone(), ticket, lease })
         };
         let result = match action {
             LockAction::Acquire(ttl_ms) => {
                 let grant = v1::GrantLeaseRequest { header: None, ttl_ms, token: token.0 };
                 let granted = self.api.kv.grant_lease(self.request(grant)).await?.into_inner();
                 let mut abandoned = Abandoned { call: self, lease: Some(granted.lease.clone()) };
-                let result = self.wait(&claim(granted.lease.parse()?)?, &granted).await;
+                let result = self.wait(&claim(granted.lease.parse()?)?, &granted, true).await;
                 abandoned.lease.take_if(|_| result.is_ok());
                 result
             }
             LockAction::Wait(lease) => {
                 let claim = claim(lease)?;
-                async { self.wait(&claim, &self.keep_alive(&claim).await?).await }.await
+                async { self.wait(&claim, &self.keep_alive(&claim).await?, false).await }.await
             }
             LockAction::Renew(lease) => self.renew(&claim(lease)?).await,
             LockAction::Release(lease) => {
@@ -95,16 +114,23 @@ impl Call<'_> {
     async fn renew(&self, claim: &Claim) -> Result<Response, Failure> {
         let found = self.key_lease(&claim.key).await?;
         if found.lease != claim.lease {
-            // If this fails, the lease expires.
-            drop(self.revoke(claim).await);
+            // A lease without a ticket blocks nobody here, and may hold another lock with the same tag.
+            if self.key_lease(&claim.ticket).await?.version > 0 {
+                self.revoke(claim).await?;
+            }
             return Err(lost());
         }
         Ok(held(&self.keep_alive(claim).await?, found.version))
     }
 
-    async fn wait(&self, claim: &Claim, lease: &v1::LeaseReply) -> Result<Response, Failure> {
+    async fn wait(
+        &self,
+        claim: &Claim,
+        lease: &v1::LeaseReply,
+        is_new: bool,
+    ) -> Result<Response, Failure> {
         let due = Instant::now() + self.input.wait.min(Duration::from_millis(lease.ttl_ms / 3));
-        if let Some(token) = Box::pin(self.take_in_turn(claim, due)).await? {
+        if let Some(token) = Box::pin(self.take_in_turn(claim, due, is_new)).await? {
             return Ok(held(lease, token));
         }
         let mut view = ErrorView::of(&Error::refused(ErrorKind::Cancelled));
@@ -116,15 +142,23 @@ impl Call<'_> {
     }
 
     /// Returns the fencing token, or `None` if the caller is still in the queue at `due`.
-    async fn take_in_turn(&self, claim: &Claim, due: Instant) -> Result<Option<u64>, Failure> {
-        let ticket = Bytes::from([&claim.tickets[..], claim.lease.as_bytes()].concat());
+    async fn take_in_turn(
+        &self,
+        claim: &Claim,
+        due: Instant,
+        mut is_new: bool,
+    ) -> Result<Option<u64>, Failure> {
         let mut waiter = None;
         loop {
             let lock = self.key_lease(&claim.key).await?;
             if lock.lease == claim.lease {
                 return Ok(Some(lock.version));
             }
-            let place = Some(self.key_lease(&ticket).await?.version).filter(|version| *version > 0);
+            let place =
+                if is_new { None } else { Some(self.key_lease(&claim.ticket).await?.version) };
+            if place == Some(0) {
+                return Err(lost());
+            }
             let holder = (lock.version > 0).then(|| (claim.key.clone(), lock.version));
             let Some((blocker, version)) = self.ticket_before(claim, place).await?.or(holder)
             else {
@@ -136,8 +170,8 @@ impl Call<'_> {
             if waiter.is_none() {
                 waiter = Some(self.api.admit_waiter()?);
             }
-            if place.is_none() {
-                self.create(&ticket, claim).await?;
+            if std::mem::take(&mut is_new) {
+                self.create(&claim.ticket, claim).await?;
                 // This subscribes the shard to all tickets, so that their watches need no subscriptions of their own.
                 let key = claim.tickets.clone();
                 let all = v1::WatchRequest { key, prefix: true, ..Default::default() };

@@ -13,8 +13,8 @@ use annulus_server::kv::{ReplyBudget, Unsent, Updates};
 use annulus_text::decode::decode_text;
 use annulus_text::encoding::Encoding;
 use annulus_types::Error;
-use annulus_types::limits::DEFAULT_DEADLINE;
-use axum::response::Response;
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use serde::Deserialize;
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use super::failure::Failure;
-use super::{Call, JSON, add_bytes, charged};
+use super::{Call, JSON, add_bytes};
 
 /// How long a reply waits for further events after its first.
 const LINGER: Duration = Duration::from_millis(50);
@@ -32,6 +32,8 @@ const MAX_LINGER: Duration = Duration::from_secs(1);
 const REPLY_BYTES: usize = 1024 * 1024;
 /// A reply may have this size without a reservation, as that of any call may.
 const FREE_BYTES: usize = 16 * 1024;
+/// Events that wait for reply memory keep the memory of the watch, which other watches may need.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 /// The most that an event takes besides its key and value.
 const EVENT_BYTES: usize = 160;
 
@@ -137,10 +139,10 @@ impl Page {
     /// Adds all of a reply, or fails and adds nothing.
     async fn add(&mut self, reply: v1::WatchReply) -> Result<(), Error> {
         let sizes = reply.events.iter().map(|it| 2 * (it.key.len() + it.value.len()) + EVENT_BYTES);
-        let needed_bytes = self.text.len() + sizes.sum::<usize>() + reply.position.len();
+        let needed_bytes = self.text.len() + sizes.sum::<usize>();
         if needed_bytes > self.allowed_bytes {
             // Pages that wait while they hold memory could block each other.
-            let wait = if self.reserved.is_empty() { DEFAULT_DEADLINE } else { Duration::ZERO };
+            let wait = if self.reserved.is_empty() { MAX_MEMORY_WAIT } else { Duration::ZERO };
             let bytes = (needed_bytes - self.allowed_bytes).max(2 * FREE_BYTES);
             self.reserved.push(self.budget.reserve_reply(bytes, Instant::now() + wait).await?);
             self.allowed_bytes += bytes;
@@ -165,7 +167,7 @@ impl Page {
         self.text.extend(format!("],\"position\":{}}}\n", json!(self.position)).as_bytes());
         let text = Bytes::from(self.text.into_boxed_slice());
         let text = self.reserved.iter().fold(text, |text, unsent| unsent.attach(text));
-        charged(JSON, text, &Unsent::default())
+        ([(header::CONTENT_TYPE, JSON)], text).into_response()
     }
 }
 
