@@ -462,6 +462,7 @@ components:
         field: { type: string, description: The invalid input. }
         limit: { type: string, description: The limit that was reached. }
         current: { type: integer, format: int64, nullable: true, description: The version after a failed condition. }
+        oldest: { type: integer, format: int64, description: "For 410, the oldest revision that the shard has retained." }
         reason: { type: string, description: "For a transaction's 412: `guard`, `out_of_bounds` or `not_a_number`." }
         line: { type: integer, description: The line of the step that failed. }
         key: { type: string, description: The key of that step. }

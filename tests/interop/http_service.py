@@ -1,6 +1,7 @@
 """Checks transactions, watches and locks over HTTP as a service uses them.
 
 `service` runs the manual's service behind a default nginx on 1,024 shards, through kills, splits and merges.
+`frozen` runs it behind deploy/nginx.conf while a node does not answer.
 `waiters` keeps a thousand watches and locks waiting at one small node, and `few-files` more than it has room for.
 `rights` uses locks under access control and a rate limit.
 
@@ -10,9 +11,11 @@ Needs nginx and node on PATH, and a hard limit of at least 16,384 open files.
 import argparse
 import http.client
 import json
+import re
 import resource
 import select
 import shlex
+import signal
 import ssl
 import threading
 import time
@@ -34,12 +37,14 @@ from support.waiting import wait_until
 MIB = 1 << 20
 NODE = ENVIRONMENT | {"ANNULUS_HTTP_KV": "true", "ANNULUS_HTTP_HOSTS": "annulus"}
 # Only the paths and addresses differ from nginx's defaults.
-NGINX = """daemon off; master_process off; pid nginx.pid; error_log stderr; events {{}}
-http {{
+DEFAULT_NGINX = """daemon off; pid nginx.pid; error_log stderr; events {}
+http {
     access_log off; client_body_temp_path bodies; proxy_temp_path replies;
-    upstream annulus {{ {servers} }}
-    server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://annulus; }} }}
-}}"""
+    upstream annulus { server 127.0.0.1:7402; server 127.0.0.1:7412; server 127.0.0.1:7422; }
+    server { listen 127.0.0.1:7302; location / { proxy_pass http://annulus; } }
+}"""
+# The manual's service gives an attempt 10 s.
+FROZEN_S = 30
 SETTINGS = 50
 LIMIT_S = 300
 
@@ -75,12 +80,13 @@ def succeed(port: int, method: str, path: str, body: bytes | None = None) -> Any
     return reply
 
 
-def start_service(cluster: Cluster, cleanup: ExitStack) -> int:
+def start_service(cluster: Cluster, config: str, cleanup: ExitStack) -> int:
+    """`config` is that of nginx, with the ports of `annulus dev`."""
     proxy, port = reserve_ports(cleanup), reserve_ports(cleanup)
-    servers = " ".join(f"server {HOST}:{base + HTTP};" for base in cluster.ports)
-    Path("nginx.conf").write_text(NGINX.format(servers=servers, port=proxy))
-    command = ["nginx", "-p", str(Path.cwd()), "-c", "nginx.conf"]
-    serve("nginx", command, lambda: fetch(proxy, "readyz"), cleanup)
+    ports = {"7302": proxy} | {f"74{node}2": cluster.ports[node] + HTTP for node in cluster.nodes}
+    Path("nginx.conf").write_text(re.sub(r"(?<=:)7\d\d2", lambda found: str(ports[found[0]]), config))
+    command = ["nginx", "-p", str(Path.cwd()), "-c", "nginx.conf", "-g", "master_process off;"]
+    serve("nginx", command, lambda: fetch(proxy, "v1/kv?prefix="), cleanup)
     manual = (ROOT / "docs/any-language.md").read_text()
     source = manual.split("\n### A whole service\n")[1].split("```js\n")[1].split("```")[0]
     Path("shop.mjs").write_text(source.replace("8080", str(port)))
@@ -167,7 +173,7 @@ def disturb(cluster: Cluster, proceed: Callable[[], None]) -> None:
 def check_service(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = Cluster(options.annulus, "node", 1_024, cleanup, env=NODE)
     cluster.client.put("settings/0", "-1")
-    port = start_service(cluster, cleanup)
+    port = start_service(cluster, DEFAULT_NGINX, cleanup)
     wait_until("the settings are listed", lambda: succeed(port, "GET", "/settings") == {"settings/0": "-1"})
     users = Users(cluster, port)
     actions = [users.visit, users.visit, users.change_setting, users.invoice_in_python] + [users.invoice_over_http] * 2
@@ -199,6 +205,19 @@ def check_service(options: argparse.Namespace, cleanup: ExitStack) -> None:
     assert succeed(port, "GET", "/settings") == {key: str(value) for key, value in wanted}
     assert succeed(port, "GET", "/whoami/nobody") is None
     print("ok: {} visits, {} invoices over HTTP, {} in Python and {} settings are exact".format(*users.progress()))
+
+
+def check_frozen(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = Cluster(options.annulus, "node", 8, cleanup, env=NODE)
+    port = start_service(cluster, (ROOT / "deploy/nginx.conf").read_text(), cleanup)
+    cluster.processes[2].send_signal(signal.SIGSTOP)
+    started = time.monotonic()
+    visits = [send(port, "POST", "/visit") for _ in range(12)]
+    assert sorted(map(answer, visits)) == [(200, number) for number in range(1, 13)]
+    elapsed_s = time.monotonic() - started
+    assert elapsed_s < FROZEN_S, elapsed_s
+    assert succeed(port, "POST", "/invoice") == 1
+    print(f"ok: with a frozen node, twelve visits are counted within {elapsed_s:.0f} s")
 
 
 class Crowd:
@@ -312,21 +331,23 @@ def check_rights(options: argparse.Namespace, cleanup: ExitStack) -> None:
     held = f"shop/lock?lease={call('ada', 'POST', 'shop/lock?ttl=1h')[1]['lease']}"
     assert [call("bob", method, held)[0] for method in ["POST", "PUT", "DELETE"]] == [403] * 3
     assert call("ada", "PUT", held)[0] == 200
-    cluster.auth("user limit bob 3")
+    cluster.auth("user limit bob 1")
+    tickets = []
 
     def is_throttled() -> bool:
         status, reply = call("bob", "POST", "shop/lock?ttl=1h&timeout=1ms")
-        if status == 409:
-            wait_until("bob leaves", lambda: call("bob", "DELETE", f"shop/lock?lease={reply['lease']}")[0] == 200)
+        tickets.extend([reply["lease"]] if status == 409 else [])
         return status == 429
 
-    wait_until("bob's limit applies", is_throttled, interval_s=1)
-    wait_until("the leases of failed requests are revoked", lambda: leases() == 1)
+    wait_until("bob's limit applies", is_throttled, interval_s=0.1)
+    wait_until("bob joins the queue within his limit", lambda: not is_throttled(), interval_s=0.1)
+    wait_until("only the leases in replies are left", lambda: leases() == 1 + len(tickets))
     print("ok: a lock needs rights to its key and its lease, and a refused or throttled request leaves no lease")
 
 
 def main() -> None:
-    parts = {"service": check_service, "waiters": check_waiters, "few-files": check_few_files, "rights": check_rights}
+    parts = {"service": check_service, "frozen": check_frozen}
+    parts |= {"waiters": check_waiters, "few-files": check_few_files, "rights": check_rights}
     options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
     require("nginx", "node")
     resource.setrlimit(resource.RLIMIT_NOFILE, (16_384, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))

@@ -198,5 +198,7 @@ async fn lost_and_abandoned_locks_end(curl: &Curl, client: &Client) {
     }
     assert_eq!(curl.call("POST", "lock/task?ttl=1s", "", b"").await.status, 200);
     assert!(client.lock("task").acquire_within(Duration::from_secs(60)).await.unwrap().is_some());
+    let plain = curl.call("POST", "lock/result?ttl=1h&timeout=1ms", "", b"").await;
+    assert!(plain.json()["message"].as_str().unwrap().contains("not a lock"), "{plain:?}");
     assert_eq!(curl.call("POST", "lock/task?ttl=1ms", "", b"").await.json()["field"], "ttl");
 }

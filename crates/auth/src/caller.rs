@@ -64,6 +64,8 @@ struct Inner {
     remote: Option<SocketAddr>,
     /// Saves a stream from looking up hundreds of groups for each key.
     membership: ArcSwapOption<Membership>,
+    /// Whether the request that these calls serve has already been counted against the rate limit.
+    is_counted: bool,
 }
 
 /// What one version of the policy gives a user together with its groups.
@@ -86,7 +88,7 @@ impl fmt::Debug for Caller {
 impl Caller {
     fn new(authority: &Arc<Authority>, identity: Identity, remote: Option<SocketAddr>) -> Self {
         let (authority, membership) = (Arc::clone(authority), ArcSwapOption::empty());
-        Self(Arc::new(Inner { authority, identity, remote, membership }))
+        Self(Arc::new(Inner { authority, identity, remote, membership, is_counted: false }))
     }
 
     /// The address of the other end of the caller's connection.
@@ -166,7 +168,8 @@ impl Caller {
 
     /// Counts calls against the user's rate limit. Forwarded calls are counted by the node that the user contacted.
     pub fn throttle(&self, call: &str, calls: u32) -> Result<(), Error> {
-        if !self.is_enforced() || matches!(self.0.identity, Identity::Forwarded { .. }) {
+        let is_forwarded = matches!(self.0.identity, Identity::Forwarded { .. });
+        if !self.is_enforced() || is_forwarded || self.0.is_counted {
             return Ok(());
         }
         let policy = self.0.authority.policy.load();
@@ -182,6 +185,14 @@ impl Caller {
             self.refuse(Refusal::RateLimited, call, why);
             Error::overloaded(Limit::Rate, retry_after_ms)
         })
+    }
+
+    /// Counts a request as one call, and returns the caller for the calls that serve it, which are not counted.
+    pub fn throttle_once(&self, call: &str) -> Result<Self, Error> {
+        self.throttle(call, 1)?;
+        let (authority, identity) = (Arc::clone(&self.0.authority), self.0.identity.clone());
+        let (remote, membership) = (self.0.remote, ArcSwapOption::empty());
+        Ok(Self(Arc::new(Inner { authority, identity, remote, membership, is_counted: true })))
     }
 
     /// The owner of the writers and leases that this caller creates, or `None` while access control is off. All nodes

@@ -36,6 +36,7 @@ pub struct Connection {
     pub skips_tls: bool,
 }
 
+#[derive(Clone)]
 pub(crate) enum Identity {
     Node,
     Anonymous,

@@ -38,6 +38,7 @@ pub struct JwtOptions {
 }
 
 /// A JWT that was valid when it was presented.
+#[derive(Clone)]
 pub(crate) struct Verified {
     pub(crate) user: String,
     pub(crate) expires_at_s: u64,

@@ -131,6 +131,9 @@ async fn rate_limit_is_shared_by_a_users_connections_and_survives_other_changes(
     tokio::time::advance(Duration::from_millis(101)).await;
     assert_eq!([(); 2].map(|()| outcome(caller.throttle("get", 1))), ["ok", "Overloaded"]);
     assert_eq!(authority.refusals()[2], ("rate_limited", 2));
+    tokio::time::advance(Duration::from_millis(101)).await;
+    let counted = caller.throttle_once("lock").unwrap();
+    assert_eq!([&counted, &caller].map(|it| outcome(it.throttle("get", 1))), ["ok", "Overloaded"]);
 }
 
 /// Includes neighbouring bytes, so that grants can join without a gap.

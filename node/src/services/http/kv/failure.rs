@@ -21,6 +21,7 @@ const CALL: &str = "/v1";
 /// A parser's message can quote much of the request, and no budget counts the reply.
 const MAX_MESSAGE_BYTES: usize = 8 * 1024;
 const NEEDS_UPGRADE: &str = "this request, or its Idempotency-Key, needs an upgrade to be completed with `kvctl upgrade finish`";
+const TOO_OLD: &str = "the position is older than the retained history; start again with `initial`";
 const REUSED_ID: &str =
     "this Idempotency-Key was used for another request; send a new one with each write";
 
@@ -59,6 +60,7 @@ impl Failure {
         }
         let message = match error.kind {
             ErrorKind::OpIdReused => Some(REUSED_ID.to_owned()),
+            ErrorKind::Compacted { .. } => Some(TOO_OLD.to_owned()),
             ErrorKind::Unimplemented => Some(NEEDS_UPGRADE.to_owned()),
             _ => None,
         };

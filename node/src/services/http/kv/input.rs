@@ -232,7 +232,7 @@ fn check_headers(
             "is only allowed under /v1/kv; a transaction has its conditions in the body",
         ),
         Action::Lock(..) if headers.contains_key(REQUEST_ID) => {
-            (REQUEST_ID, "is not allowed for a lock, whose requests are safe to repeat without one")
+            (REQUEST_ID, "is not allowed for a lock, whose requests are identified by their lease")
         }
         _ if headers.contains_key("if-unmodified-since") => {
             ("if-unmodified-since", "is not supported; use If-Match")

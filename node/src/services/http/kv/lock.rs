@@ -59,7 +59,7 @@ impl Drop for Abandoned<'_> {
         let Some(lease) = self.lease.take() else { return };
         let request = self.call.request(v1::RevokeLeaseRequest { lease, ..Default::default() });
         let (kv, (metadata, extensions, revoke)) = (self.call.api.kv.clone(), request.into_parts());
-        // What has failed the request, such as a rate limit or an outage, often fails the first attempts too.
+        // What has failed the request, such as an outage, often fails the first attempts too.
         let tasks = self.call.api.view.local.env.tasks.clone();
         tasks.clone().spawn("abandoned lock", OnEnd::Ignore, async move {
             for _ in 0..REVOKE_ATTEMPTS {
@@ -77,7 +77,13 @@ impl Drop for Abandoned<'_> {
 }
 
 impl Call<'_> {
-    pub(super) async fn lock(&self, key: Bytes, action: LockAction) -> Result<Response, Failure> {
+    pub(super) async fn lock(
+        &mut self,
+        key: Bytes,
+        action: LockAction,
+    ) -> Result<Response, Failure> {
+        // A rate limit that stopped the request halfway would also stop the revocation of its lease.
+        self.caller = self.caller.throttle_once("lock")?;
         let tickets = ticket_prefix(&key).map_err(|error| Error::refused(error.kind))?;
         let token = token_of(&key);
         let claim = |lease: LeaseId| {
@@ -133,11 +139,21 @@ impl Call<'_> {
         if let Some(token) = Box::pin(self.take_in_turn(claim, due, is_new)).await? {
             return Ok(held(lease, token));
         }
+        // The wait has watched only the key ahead. A node that is stopping may fail these reads.
+        if self.key_lease(&claim.ticket).await.is_ok_and(|ticket| ticket.version == 0) {
+            return Err(lost());
+        }
+        let lock = self.key_lease(&claim.key).await;
+        let state = if lock.is_ok_and(|lock| lock.version > 0 && lock.lease.is_empty()) {
+            "the key has no lease, so it is not a lock, and blocks this one until it is deleted"
+        } else {
+            "the lock is taken"
+        };
         let mut view = ErrorView::of(&Error::refused(ErrorKind::Cancelled));
         view.kind = "Locked";
-        view.message =
-            "the lock is taken; POST with this `lease` to keep waiting, or DELETE with it to leave the queue"
-                .to_owned();
+        view.message = format!(
+            "{state}; POST with this `lease` to keep waiting, or DELETE with it to leave the queue"
+        );
         Ok(failure::reply(StatusCode::CONFLICT, &view.with(json!({ "lease": claim.lease }))))
     }
 

@@ -91,6 +91,7 @@ fn a_watch_needs_one_target_and_no_unknown_field() {
     let request = parse("\u{feff}{\"prefix\": \"\", \"position\": null}\r\n").unwrap();
     assert!(request.prefix && request.position.is_empty());
     assert_eq!(watch::parse(br#"{"key": "/w=="}"#, Encoding::Base64).unwrap().key, [0xff][..]);
+    assert!(parse(r#"{"key": "a", "position": ""}"#).unwrap_err().to_string().contains("is empty"));
     for body in ["", "{}", r#"{"key": "a", "prefix": "a"}"#, r#"{"key": "a", "from": "w1"}"#] {
         assert!(parse(body).unwrap_err().to_string().contains("send JSON such as"), "{body}");
     }

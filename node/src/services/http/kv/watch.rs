@@ -58,7 +58,12 @@ pub(super) fn parse(body: &[u8], encoding: Encoding) -> Result<v1::WatchRequest,
         (None, Some(prefix)) => (encoding.decode("prefix", &prefix)?, true),
         _ => return Err(invalid("must have either `key` or `prefix`".to_owned())),
     };
-    let (initial, position) = (body.initial.unwrap_or(false), body.position.unwrap_or_default());
+    let initial = body.initial.unwrap_or(false);
+    // A caller that has lost its position would otherwise miss events without knowing.
+    if !initial && body.position.as_deref() == Some("") {
+        return Err(Error::bad_request("position", "is empty; to start now, leave it out"));
+    }
+    let position = body.position.unwrap_or_default();
     Ok(v1::WatchRequest { header: None, key, prefix, position, initial, progress: 1 })
 }
 
