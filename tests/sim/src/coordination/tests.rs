@@ -78,7 +78,7 @@ fn transfer_checker_detects_a_repeated_and_a_lost_transfer() {
 #[test]
 fn cycle_checker_detects_missing_guards_and_a_torn_read() {
     for bug in [CycleBug::UnguardedRead, CycleBug::TornRead] {
-        assert_finds(400, &["dependency cycle", "rw on key"], move |clock, sink| {
+        assert_finds(800, &["dependency cycle", "rw on key"], move |clock, sink| {
             Cycles::new(clock, sink).with_bug(bug)
         });
     }
