@@ -140,6 +140,7 @@ impl Servers {
             view: Arc::clone(&self.view),
             kv: kv.clone(),
             watch: watch.clone(),
+            node: servers.authority.node(),
             waiters: KeyApi::waiters(clients.http_limit()),
             requests: Arc::clone(&client.requests),
             replies: client.replies.clone(),

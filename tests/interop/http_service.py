@@ -210,6 +210,9 @@ def check_service(options: argparse.Namespace, cleanup: ExitStack) -> None:
 def check_frozen(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = Cluster(options.annulus, "node", 8, cleanup, env=NODE)
     port = start_service(cluster, (ROOT / "deploy/nginx.conf").read_text(), cleanup)
+    # The service's watch has waited for longer than nginx lets other requests take.
+    time.sleep(8)
+    assert "timed out" not in Path("nginx.log").read_text()
     cluster.processes[2].send_signal(signal.SIGSTOP)
     started = time.monotonic()
     visits = [send(port, "POST", "/visit") for _ in range(12)]
@@ -342,6 +345,14 @@ def check_rights(options: argparse.Namespace, cleanup: ExitStack) -> None:
     wait_until("bob's limit applies", is_throttled, interval_s=0.1)
     wait_until("bob joins the queue within his limit", lambda: not is_throttled(), interval_s=0.1)
     wait_until("only the leases in replies are left", lambda: leases() == 1 + len(tickets))
+    cluster.auth("user limit bob 0")
+    with ThreadPoolExecutor(1) as pool:
+        wait_until("bob's limit is gone", lambda: all(call("bob", "PUT", held)[0] == 403 for _ in range(3)))
+        waiting = pool.submit(call, "bob", "POST", "shop/lock?ttl=1h")
+        wait_until("bob waits", lambda: cluster.client.count("shop/lock/") == 1 + len(tickets))
+        cluster.auth("user remove bob")
+        assert waiting.result()[0] == 401, waiting.result()
+    wait_until("the lease of a removed user's request is revoked", lambda: leases() == 1 + len(tickets))
     print("ok: a lock needs rights to its key and its lease, and a refused or throttled request leaves no lease")
 
 

@@ -68,6 +68,8 @@ pub(crate) struct KeyApi {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) kv: KvService,
     pub(crate) watch: WatchService,
+    /// The caller for what the node does in its own name.
+    pub(crate) node: Caller,
     pub(crate) waiters: Semaphore,
     pub(crate) requests: Arc<RequestMemory>,
     pub(crate) replies: ReplyBudget,

@@ -14,21 +14,26 @@ use annulus_proto::v1::kv_server::Kv as _;
 use annulus_runtime::OnEnd;
 use annulus_text::error::ErrorView;
 use annulus_text::json::json_line;
+use annulus_types::limits::SHARD_LEASES;
 use annulus_types::{Error, ErrorKind, LeaseId, token_of};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::join;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Request;
 
 use super::failure::{self, Failure};
-use super::{Call, JSON};
+use super::{Call, JSON, KeyApi};
 
 /// After this many attempts, an abandoned lease is left to expire.
 const REVOKE_ATTEMPTS: usize = 60;
 const REVOKE_PAUSE: Duration = Duration::from_secs(1);
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(250);
+/// Bounds the work of a request. It leaves room for tickets whose leases are in other shards.
+const MAX_TICKETS: usize = 4 * SHARD_LEASES;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum LockAction {
@@ -48,27 +53,29 @@ struct Claim {
     lease: String,
 }
 
-/// Revokes a new lease when it is dropped, as after an error or if the caller has disconnected.
+/// Revokes a new lease when it is dropped, as after an error or if the caller has disconnected. The node does so in its
+/// own name, because the caller's credential may have ended.
 struct Abandoned<'a> {
-    call: &'a Call<'a>,
+    api: &'a KeyApi,
     lease: Option<String>,
 }
 
 impl Drop for Abandoned<'_> {
     fn drop(&mut self) {
         let Some(lease) = self.lease.take() else { return };
-        let request = self.call.request(v1::RevokeLeaseRequest { lease, ..Default::default() });
-        let (kv, (metadata, extensions, revoke)) = (self.call.api.kv.clone(), request.into_parts());
-        // What has failed the request, such as an outage, often fails the first attempts too.
-        let tasks = self.call.api.view.local.env.tasks.clone();
+        let (kv, node) = (self.api.kv.clone(), self.api.node.clone());
+        let replies = self.api.replies.clone();
+        let tasks = self.api.view.local.env.tasks.clone();
         tasks.clone().spawn("abandoned lock", OnEnd::Ignore, async move {
+            // An outage that has failed the request often fails the first attempts too.
             for _ in 0..REVOKE_ATTEMPTS {
-                let request =
-                    Request::from_parts(metadata.clone(), extensions.clone(), revoke.clone());
-                if kv.revoke_lease(request).await.is_ok() {
-                    return;
-                }
-                if timeout(REVOKE_PAUSE, tasks.stop_requested()).await.is_ok() {
+                let revoke = v1::RevokeLeaseRequest { lease: lease.clone(), ..Default::default() };
+                let mut request = Request::new(revoke);
+                request.extensions_mut().insert(node.clone());
+                request.extensions_mut().insert(replies.for_connection());
+                if kv.revoke_lease(request).await.is_ok()
+                    || timeout(REVOKE_PAUSE, tasks.stop_requested()).await.is_ok()
+                {
                     return;
                 }
             }
@@ -82,7 +89,7 @@ impl Call<'_> {
         key: Bytes,
         action: LockAction,
     ) -> Result<Response, Failure> {
-        // A rate limit that stopped the request halfway would also stop the revocation of its lease.
+        // Under a low rate limit, a request of several calls would never succeed.
         self.caller = self.caller.throttle_once("lock")?;
         let tickets = ticket_prefix(&key).map_err(|error| Error::refused(error.kind))?;
         let token = token_of(&key);
@@ -99,7 +106,7 @@ impl Call<'_> {
             LockAction::Acquire(ttl_ms) => {
                 let grant = v1::GrantLeaseRequest { header: None, ttl_ms, token: token.0 };
                 let granted = self.api.kv.grant_lease(self.request(grant)).await?.into_inner();
-                let mut abandoned = Abandoned { call: self, lease: Some(granted.lease.clone()) };
+                let mut abandoned = Abandoned { api: self.api, lease: Some(granted.lease.clone()) };
                 let result = self.wait(&claim(granted.lease.parse()?)?, &granted, true).await;
                 abandoned.lease.take_if(|_| result.is_ok());
                 result
@@ -139,12 +146,13 @@ impl Call<'_> {
         if let Some(token) = Box::pin(self.take_in_turn(claim, due, is_new)).await? {
             return Ok(held(lease, token));
         }
-        // The wait has watched only the key ahead. A node that is stopping may fail these reads.
-        if self.key_lease(&claim.ticket).await.is_ok_and(|ticket| ticket.version == 0) {
+        // The wait has watched only the key ahead. These reads may fail, but must not use up the lease.
+        let read = async |key| timeout(RECHECK_TIMEOUT, self.key_lease(key)).await.ok()?.ok();
+        let (ticket, lock) = Box::pin(join(read(&claim.ticket), read(&claim.key))).await;
+        if ticket.is_some_and(|ticket| ticket.version == 0) {
             return Err(lost());
         }
-        let lock = self.key_lease(&claim.key).await;
-        let state = if lock.is_ok_and(|lock| lock.version > 0 && lock.lease.is_empty()) {
+        let state = if lock.is_some_and(|lock| lock.version > 0 && lock.lease.is_empty()) {
             "the key has no lease, so it is not a lock, and blocks this one until it is deleted"
         } else {
             "the lock is taken"
@@ -213,8 +221,16 @@ impl Call<'_> {
         let limit = u32::from(place.is_none());
         let mut scan = v1::ScanRequest { range, keys_only: true, limit, ..Default::default() };
         let mut found: Option<(Bytes, u64)> = None;
+        let mut count = 0;
         loop {
             let page = self.api.kv.scan(self.request(scan.clone())).await?.into_inner();
+            count += page.entries.len();
+            if count > MAX_TICKETS {
+                let message = format!(
+                    "has over {MAX_TICKETS} keys under its prefix for waiters; use another key"
+                );
+                return Err(Error::bad_request("key", message).into());
+            }
             let earlier = page.entries.iter().filter(|it| place.is_none_or(|own| it.version < own));
             if let Some(last) = earlier.max_by_key(|entry| entry.version)
                 && found.as_ref().is_none_or(|(_, version)| *version < last.version)

@@ -61,7 +61,10 @@ pub(super) fn parse(body: &[u8], encoding: Encoding) -> Result<v1::WatchRequest,
     let initial = body.initial.unwrap_or(false);
     // A caller that has lost its position would otherwise miss events without knowing.
     if !initial && body.position.as_deref() == Some("") {
-        return Err(Error::bad_request("position", "is empty; to start now, leave it out"));
+        return Err(Error::bad_request(
+            "position",
+            "is empty; if it was lost, start again with `initial`",
+        ));
     }
     let position = body.position.unwrap_or_default();
     Ok(v1::WatchRequest { header: None, key, prefix, position, initial, progress: 1 })
@@ -93,7 +96,7 @@ impl Call<'_> {
                 return Err(error.into());
             }
         }
-        Ok(page.finish())
+        Ok(page.finish().await?)
     }
 
     async fn collect(
@@ -168,11 +171,14 @@ impl Page {
         serde_json::to_writer(&mut self.text, event).expect("a vector has no limit");
     }
 
-    fn finish(mut self) -> Response {
+    async fn finish(mut self) -> Result<Response, Error> {
+        // The events may have used up the connection's share.
+        let (budget, deadline) = (self.budget.for_connection(), Instant::now() + MAX_MEMORY_WAIT);
+        self.reserved.push(budget.reserve_reply(self.position.len(), deadline).await?);
         self.text.extend(format!("],\"position\":{}}}\n", json!(self.position)).as_bytes());
         let text = Bytes::from(self.text.into_boxed_slice());
         let text = self.reserved.iter().fold(text, |text, unsent| unsent.attach(text));
-        ([(header::CONTENT_TYPE, JSON)], text).into_response()
+        Ok(([(header::CONTENT_TYPE, JSON)], text).into_response())
     }
 }
 
