@@ -65,12 +65,14 @@ impl Drop for Abandoned<'_> {
         let Some(lease) = self.lease.take() else { return };
         let (kv, node) = (self.api.kv.clone(), self.api.node.clone());
         let replies = self.api.replies.clone();
+        // With access control, the audit log would otherwise show a forced unlock without a reason.
+        let purpose = if node.owner().is_some() { "abandoned lock request" } else { "" }.to_owned();
+        let revoke = v1::RevokeLeaseRequest { header: None, lease, purpose };
         let tasks = self.api.view.local.env.tasks.clone();
         tasks.clone().spawn("abandoned lock", OnEnd::Ignore, async move {
             // An outage that has failed the request often fails the first attempts too.
             for _ in 0..REVOKE_ATTEMPTS {
-                let revoke = v1::RevokeLeaseRequest { lease: lease.clone(), ..Default::default() };
-                let mut request = Request::new(revoke);
+                let mut request = Request::new(revoke.clone());
                 request.extensions_mut().insert(node.clone());
                 request.extensions_mut().insert(replies.for_connection());
                 if kv.revoke_lease(request).await.is_ok()
@@ -115,7 +117,11 @@ impl Call<'_> {
                 let claim = claim(lease)?;
                 async { self.wait(&claim, &self.keep_alive(&claim).await?, false).await }.await
             }
-            LockAction::Renew(lease) => self.renew(&claim(lease)?).await,
+            LockAction::Renew(lease) => {
+                let stage = "renewing the lock".to_owned();
+                let late = |_| Error::unknown(ErrorKind::DeadlineExceeded { stage });
+                timeout(self.input.timeout, self.renew(&claim(lease)?)).await.map_err(late)?
+            }
             LockAction::Release(lease) => {
                 let claim = claim(lease)?;
                 self.revoke(&claim).await.map(|()| success(&json!({ "lease": claim.lease })))
