@@ -6,6 +6,7 @@ use annulus_engine::EngineKind;
 use annulus_runtime::logging::LogLevel;
 use annulus_text::units::count_in;
 use annulus_tls::TlsMode;
+use clap::builder::BoolishValueParser;
 
 use super::listen::ListenAddr;
 use super::memory::Memory;
@@ -73,13 +74,14 @@ pub struct Flags {
     #[arg(long, value_name = "TIME")]
     pub slow_request: Option<Duration>,
     /// Whether to keep request metrics and track hot keys
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     pub request_metrics: Option<bool>,
     /// Whether the console has its key browser
     #[arg(long, value_name = "WHEN", value_enum)]
     pub console_keys: Option<ConsoleKeys>,
     /// Serve keys at /v1/kv on the HTTP port
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub http_kv: Option<bool>,
     /// Further host names that the HTTP port accepts without TLS
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]

@@ -8,7 +8,7 @@ use std::path::Path;
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::read_input;
 use annulus_text::decode::decode_text;
-use annulus_text::units::count_in;
+use annulus_text::units::{count_in, parse_bool};
 use toml::{Table, Value};
 
 use super::flags::Flags;
@@ -167,11 +167,47 @@ fn value_of(text: &str, default: &Value) -> Value {
         Value::Integer(_) => {
             count_in(i64::MIN..=i64::MAX)(text).map_or_else(|_| as_text(), Value::Integer)
         }
-        Value::Boolean(_) => text.parse::<bool>().map_or_else(|_| as_text(), Value::Boolean),
+        Value::Boolean(_) => parse_bool(text).map_or_else(as_text, Value::Boolean),
         Value::Array(_) => {
             let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
             Value::Array(items.map(|item| Value::String(item.to_owned())).collect())
         }
         _ => as_text(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_runtime::logging::LogLevel;
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        flags: Flags,
+    }
+
+    #[test]
+    fn flags_and_variables_accept_the_usual_spellings() {
+        for (flag, level, expected) in [
+            ("1", "warning", (true, LogLevel::Warn)),
+            ("TRUE", "WARN", (true, LogLevel::Warn)),
+            ("on", "err", (true, LogLevel::Error)),
+            ("0", "Info", (false, LogLevel::Info)),
+            ("No", "DEBUG", (false, LogLevel::Debug)),
+        ] {
+            let flags = |more: &str| {
+                let line = format!("annulus --node-id 1 --data-dir d {more}");
+                Line::parse_from(line.split_whitespace()).flags
+            };
+            let env = [("ANNULUS_REQUEST_METRICS", flag), ("ANNULUS_LOG_LEVEL", level)];
+            let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            let from_env = Config::load(None, env.into_iter(), flags("")).unwrap();
+            assert_eq!((from_env.request_metrics, from_env.log_level), expected);
+            let given = flags(&format!("--request-metrics {flag} --log-level {level}"));
+            assert_eq!(Config::load(None, std::iter::empty(), given), Ok(from_env));
+        }
     }
 }

@@ -76,8 +76,14 @@ impl FromStr for LogLevel {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut levels = [Self::Error, Self::Warn, Self::Info, Self::Debug].into_iter();
+        let text = text.to_ascii_lowercase();
+        let name = match &*text {
+            "err" => "error",
+            "warning" => "warn",
+            name => name,
+        };
         levels
-            .find(|level| level.name().eq_ignore_ascii_case(text))
+            .find(|level| level.name() == name)
             .ok_or("the log level must be error, warn, info or debug")
     }
 }

@@ -110,6 +110,16 @@ pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
     if duration.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(duration) }
 }
 
+/// Parses the spellings of a boolean that clap's `BoolishValueParser` accepts in flags.
+#[must_use]
+pub fn parse_bool(text: &str) -> Option<bool> {
+    match &*text.to_ascii_lowercase() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Some(true),
+        "false" | "f" | "no" | "n" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use annulus_client::{Admin, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_text::table::pairs;
-use annulus_text::units::{ByteSize, count_in, parse_duration};
+use annulus_text::units::{ByteSize, count_in, parse_bool, parse_duration};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
@@ -140,12 +140,14 @@ impl SettingsSet {
             (SettingName::Rebalance, "auto") => settings.rebalance_manual = Some(false),
             (SettingName::Rebalance, "manual") => settings.rebalance_manual = Some(true),
             (SettingName::Rebalance, _) => return wrong("auto or manual"),
-            (SettingName::Paused, "true") => settings.paused = Some(true),
-            (SettingName::Paused, "false") => settings.paused = Some(false),
-            (SettingName::Paused, _) => return wrong("true or false"),
-            (SettingName::Growth, "on" | "true") => return growth(Some(true), None),
-            (SettingName::Growth, "off" | "false") => return growth(Some(false), None),
-            (SettingName::Growth, _) => return wrong("on or off"),
+            (SettingName::Paused, _) => match parse_bool(value) {
+                None => return wrong("true or false"),
+                paused => settings.paused = paused,
+            },
+            (SettingName::Growth, _) => {
+                return parse_bool(value)
+                    .map_or_else(|| wrong("on or off"), |it| growth(Some(it), None));
+            }
             (SettingName::MaxGroupBytes, _) => {
                 return match parse_size(value) {
                     Ok(bytes) => growth(None, Some(bytes)),
