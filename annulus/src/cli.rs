@@ -10,6 +10,7 @@ use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 use annulus_node::{Node, Options};
+use annulus_runtime::shutdown::{Lifeline, StopSignals};
 use annulus_runtime::{Env, threads};
 use annulus_types::NodeId;
 use anyhow::Context as _;
@@ -157,7 +158,7 @@ fn run(cli: Cli) -> ExitCode {
         hide_new_files();
     }
     if matches!(cli.command, Command::Start(_) | Command::Statefulset { .. } | Command::Redis(_))
-        && let Err(error) = stderr::start()
+        && let Err(error) = Lifeline::follow().and_then(|()| stderr::start())
     {
         eprintln!("annulus: {error}");
         return ExitCode::from(3);
@@ -304,8 +305,7 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
     // SIGHUP reloads the TLS files and never stops the node. Closed terminals and log rotation send it too.
     let mut hangup = signal(SignalKind::hangup())?;
     raise_file_limit();
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut signals = StopSignals::of_server()?;
     if config.insecure && !config.requires_tls() {
         tracing::warn!("--insecure: listening on non-loopback addresses without TLS");
     }
@@ -344,8 +344,7 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
     let starting = Node::start_with_commit(env.clone(), options, COMMIT);
     let node = tokio::select! {
         started = starting => started?,
-        _ = terminate.recv() => return Ok(0),
-        _ = interrupt.recv() => return Ok(0),
+        _ = signals.next() => return Ok(0),
     };
     let (mut check, own) = (RestartCheck::new(flags, config), env.clone());
     node.watch_setup(Box::new(move || check.run(&own)));
@@ -357,8 +356,7 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
         "node is listening and advertises these addresses"
     );
     let (reason, code) = tokio::select! {
-        _ = terminate.recv() => ("SIGTERM".to_owned(), 0),
-        _ = interrupt.recv() => ("SIGINT".to_owned(), 0),
+        name = signals.next() => (name.to_owned(), 0),
         reason = env.tasks.stop_requested() => (reason, 1),
     };
     tracing::info!(reason, "stopping");

@@ -1,4 +1,4 @@
-//! A local cluster with one child process per node, all on loopback.
+//! A local cluster with one child process per node, by default all on loopback.
 //!
 //! This module assigns each node's directory, log and ports, and starts and stops the processes. `dev` and `demo`
 //! decide when to do so.
@@ -10,7 +10,7 @@
 //! Invariants:
 //! - Ports follow one formula ([`Layout::addr`]).
 //! - A signal is sent only to a process whose command line matches the recorded one ([`Process`]).
-//! - No child outlives its [`LocalCluster`], unless the parent is killed with SIGKILL.
+//! - No node outlives its [`LocalCluster`], even if the parent is killed or another command has started the node.
 //!
 //! If a child exits early, the error includes the tail of its log.
 
@@ -19,22 +19,25 @@ mod ready;
 mod variables;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::EngineKind;
-use annulus_runtime::{Disk, Env, Network};
+use annulus_runtime::shutdown::Lifeline;
+use annulus_runtime::{Disk, Env, Listener, Network};
 use annulus_tls::issue::NODE_NAME;
 use annulus_tls::{ClientTls, TlsError};
 use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
 use tokio::process::Child;
 
 use crate::config::{ByteSize, Memory};
 use process::start_child;
-pub use process::{Process, Signals, StopOutcome, log_tail, stop_processes};
+pub use process::{Process, StopOutcome, gone_within, log_tail, stop_processes};
 pub use ready::{Ready, connect, wait_ready};
 pub use variables::{Variables, report_ignored, shared_settings};
 
@@ -46,6 +49,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LOG_FILE: &str = "node.log";
 /// The marker file of a data directory that must never be used again (see `docs/formats.md`).
 const DEAD_MARKER: &str = "dead";
+const PORTS_PER_NODE: u16 = 10;
+/// Chosen ports lie below the ephemeral range, so that outgoing connections cannot take those of a killed node.
+const CHOSEN_PORTS: std::ops::Range<u16> = 17_000..29_000;
 
 /// An invalid command line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -87,6 +93,22 @@ impl Port {
     }
 }
 
+/// Where clients reach the nodes. The peer ports are always on loopback.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hosts {
+    /// The default is loopback.
+    pub listen: Option<IpAddr>,
+    /// The default is `listen`, or loopback if that stands for all addresses.
+    pub advertise: Option<String>,
+}
+
+impl Hosts {
+    #[must_use]
+    pub fn is_exposed(&self) -> bool {
+        self.listen.is_some_and(|ip| !ip.is_loopback())
+    }
+}
+
 /// The paths, ports and options of a local cluster. Node ids are 1 to `nodes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
@@ -96,6 +118,7 @@ pub struct Layout {
     pub dir: PathBuf,
     /// The client port of node 1.
     pub port_base: u16,
+    pub hosts: Hosts,
     pub nodes: u32,
     pub engine: EngineKind,
     /// Zone names, assigned to the nodes round-robin. May be empty.
@@ -128,6 +151,13 @@ impl Layout {
         if self.zones.iter().any(String::is_empty) {
             return refused("zone names must not be empty".to_owned());
         }
+        let host = self.endpoint(1, Port::Client);
+        if self.tls && !["localhost:", "127.0.0.1:", "[::1]:"].iter().any(|it| host.starts_with(it))
+        {
+            return refused(format!(
+                "the cluster's certificate covers only localhost, not {host}; use --listen 0.0.0.0 without --advertise"
+            ));
+        }
         self.auto_memory().map(drop)
     }
 
@@ -141,16 +171,36 @@ impl Layout {
     }
 
     fn port_number(&self, id: u32, port: Port) -> u32 {
-        let steps = id.saturating_sub(1).saturating_mul(10);
+        let steps = id.saturating_sub(1).saturating_mul(PORTS_PER_NODE.into());
         u32::from(self.port_base).saturating_add(steps).saturating_add(port.offset())
     }
 
-    /// Returns an address of node `id`. Its client port is `base + 10 * (id - 1)`, followed by peer and HTTP.
+    /// Returns an address on which node `id` listens. Its client port is `base + 10 * (id - 1)`, followed by peer and HTTP.
     #[must_use]
     pub fn addr(&self, id: u32, port: Port) -> SocketAddr {
         // `check` rejects layouts whose ports do not fit.
         let number = u16::try_from(self.port_number(id, port)).unwrap_or(u16::MAX);
-        SocketAddr::from(([127, 0, 0, 1], number))
+        let ip = self.hosts.listen.filter(|_| port != Port::Peer);
+        SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), number)
+    }
+
+    /// Returns the `host:port` at which clients reach a port of node `id`.
+    #[must_use]
+    pub fn endpoint(&self, id: u32, port: Port) -> String {
+        let addr = self.addr(id, port);
+        match &self.hosts.advertise {
+            Some(host) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{}", addr.port()),
+            Some(host) => format!("{host}:{}", addr.port()),
+            None if !addr.ip().is_unspecified() => addr.to_string(),
+            None if addr.is_ipv4() => format!("127.0.0.1:{}", addr.port()),
+            None => format!("[::1]:{}", addr.port()),
+        }
+    }
+
+    /// The file that the owner of the nodes keeps locked.
+    #[must_use]
+    pub fn lifeline(&self) -> PathBuf {
+        self.dir.join("lifeline")
     }
 
     pub fn ids(&self) -> impl Iterator<Item = u32> + use<> {
@@ -160,7 +210,7 @@ impl Layout {
     /// The client addresses of all nodes.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
-        self.ids().map(|id| self.addr(id, Port::Client).to_string()).collect()
+        self.ids().map(|id| self.endpoint(id, Port::Client)).collect()
     }
 
     #[must_use]
@@ -222,6 +272,12 @@ impl Layout {
             flag("--tls-ca", file("ca.pem"));
             flag("--tls-node-names", NODE_NAME.to_owned());
         }
+        if self.hosts != Hosts::default() {
+            flag("--advertise", self.endpoint(id, Port::Client));
+        }
+        if self.hosts.is_exposed() && !self.tls {
+            args.push("--insecure".to_owned());
+        }
         args
     }
 
@@ -248,6 +304,10 @@ impl Layout {
         // Anyone who reaches the HTTP port of a local cluster also reaches its client port.
         variables.entry("ANNULUS_CONSOLE_KEYS".to_owned()).or_insert_with(|| "on".to_owned());
         variables.entry("ANNULUS_HTTP_KV".to_owned()).or_insert_with(|| "true".to_owned());
+        // A supervisor of 0.1.6 or older holds none.
+        if Lifeline::is_held(&self.lifeline()) {
+            variables.insert(Lifeline::VARIABLE.to_owned(), self.lifeline().display().to_string());
+        }
         start_child(disk, &self.program, &self.log(id), args, &variables, kill_on_drop)
             .with_context(|| format!("cannot start node {id}"))
     }
@@ -267,18 +327,33 @@ impl Layout {
         Ok(())
     }
 
-    /// Picks a port base whose ports are all free. It lies below the ephemeral port range, so that outgoing connections
-    /// cannot take the ports of a killed node.
-    pub async fn choose_ports(&mut self, env: &Env) -> anyhow::Result<()> {
+    /// Picks a port base with free ports for `nodes` nodes, which may be more than there are yet.
+    ///
+    /// The returned listeners hold each node's last port, which is otherwise unused. While they exist, no other
+    /// cluster chooses the same ports, even if a node is down.
+    pub async fn choose_ports(
+        &mut self,
+        env: &Env,
+        nodes: u32,
+    ) -> anyhow::Result<Vec<Arc<dyn Listener>>> {
         const MAX_ATTEMPTS: u32 = 100;
+        let places = CHOSEN_PORTS.len() as u64 / u64::from(PORTS_PER_NODE) - u64::from(nodes);
         for _ in 0..MAX_ATTEMPTS {
-            let place = u16::try_from(env.random.below(300)).unwrap_or(0);
-            self.port_base = 17_000 + 40 * place;
-            if self.check_ports(env.network.as_ref()).await.is_ok() {
-                return Ok(());
+            self.port_base = CHOSEN_PORTS.start + PORTS_PER_NODE * env.random.below(places) as u16;
+            let widest = Self { nodes, ..self.clone() };
+            let claims = widest.ids().map(|id| {
+                let last = widest.addr(id, Port::Client).port() + PORTS_PER_NODE - 1;
+                env.network.listen((Ipv4Addr::LOCALHOST, last).into())
+            });
+            if let Ok(claims) = futures_util::future::try_join_all(claims).await
+                && widest.check_ports(env.network.as_ref()).await.is_ok()
+            {
+                return Ok(claims);
             }
         }
-        bail!("found no free ports between 17000 and 29000 in {MAX_ATTEMPTS} attempts")
+        // The cause may be an address that this machine does not have.
+        self.check_ports(env.network.as_ref()).await?;
+        bail!("found no free ports in {CHOSEN_PORTS:?} in {MAX_ATTEMPTS} attempts")
     }
 }
 
@@ -294,13 +369,15 @@ pub struct LocalCluster {
     env: Env,
     layout: Layout,
     children: BTreeMap<u32, ChildProcess>,
+    /// Held from the start of the first node.
+    lifeline: Option<Lifeline>,
 }
 
 impl LocalCluster {
     /// Creates the cluster without starting any node.
     #[must_use]
     pub fn new(env: &Env, layout: Layout) -> Self {
-        Self { env: env.clone(), layout, children: BTreeMap::new() }
+        Self { env: env.clone(), layout, children: BTreeMap::new(), lifeline: None }
     }
 
     #[must_use]
@@ -312,6 +389,11 @@ impl LocalCluster {
     pub fn spawn(&mut self, id: u32) -> anyhow::Result<Process> {
         if self.children.contains_key(&id) {
             bail!("node {id} is already running");
+        }
+        if self.lifeline.is_none() {
+            let path = self.layout.lifeline();
+            let held = Lifeline::hold(&path);
+            self.lifeline = Some(held.with_context(|| format!("cannot lock {}", path.display()))?);
         }
         let (child, process) =
             self.layout.start(&*self.env.disk, id, self.layout.args(id), true)?;
@@ -380,9 +462,6 @@ impl LocalCluster {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
-    use std::sync::Arc;
-
     use annulus_runtime::Random;
     use annulus_simulated::SimWorld;
 
@@ -393,6 +472,7 @@ mod tests {
             program: PathBuf::from("annulus"),
             dir: PathBuf::from("/d"),
             port_base,
+            hosts: Hosts::default(),
             nodes: 3,
             engine: EngineKind::Fjall,
             zones: zones.iter().map(|zone| (*zone).to_owned()).collect(),
@@ -417,6 +497,22 @@ mod tests {
     }
 
     #[test]
+    fn clients_get_an_address_that_they_can_use() {
+        for (listen, advertise, expected, allows_tls) in [
+            ("0.0.0.0", None, "127.0.0.1:7400", true),
+            ("::", Some("::1"), "[::1]:7400", true),
+            ("10.0.0.5", None, "10.0.0.5:7400", false),
+            ("0.0.0.0", Some("db"), "db:7400", false),
+        ] {
+            let hosts =
+                Hosts { listen: listen.parse().ok(), advertise: advertise.map(str::to_owned) };
+            let layout = Layout { hosts, tls: true, ..layout(7400, &[]) };
+            assert_eq!((&*layout.endpoints()[0], layout.check().is_ok()), (expected, allows_tls));
+            assert!(layout.addr(1, Port::Peer).ip().is_loopback());
+        }
+    }
+
+    #[test]
     fn node_command_line_has_id_directory_and_peers() {
         let args = layout(7400, &["a", "b"]).args(3).join(" ");
         let expected = "start --node-id 3 --data-dir /d/node-3 --listen 127.0.0.1:7420 \
@@ -428,14 +524,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn port_in_use_is_named_in_the_error() {
+    async fn chosen_ports_are_reserved_and_one_in_use_is_named() {
         // Use a simulated network. A child forked by another test holds all listeners of this process until its exec,
         // even those dropped in the meantime.
         let world = SimWorld::new(Random::seeded(1));
         let network = Arc::new(world.network(IpAddr::V4(Ipv4Addr::LOCALHOST)));
         let env = Env { network, ..Env::real().unwrap() };
         let mut free = layout(1, &[]);
-        free.choose_ports(&env).await.unwrap();
+        let _claims = free.choose_ports(&env, 3).await.unwrap();
+        let mut others = Vec::new();
+        for _ in 0..200 {
+            let mut other = layout(1, &[]);
+            others.push(other.choose_ports(&env, 1).await.unwrap());
+            assert!(!(free.port_base..free.port_base + 30).contains(&other.port_base));
+        }
         let _taken = env.network.listen(free.addr(2, Port::Peer)).await.unwrap();
         let error = free.check_ports(env.network.as_ref()).await.unwrap_err();
         let named = format!("port {} (peer port of node 2)", free.port_base + 11);

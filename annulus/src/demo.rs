@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::EngineKind;
+use annulus_runtime::shutdown::StopSignals;
 use annulus_runtime::{Env, UNOPTIMISED_NOTE};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -39,7 +40,7 @@ use tempfile::TempDir;
 use self::files::Selection;
 use self::report::Report;
 use self::tour::Tour;
-use crate::cluster::{Layout, LocalCluster, Signals, UsageError, Variables, report_ignored};
+use crate::cluster::{Hosts, Layout, LocalCluster, UsageError, Variables, report_ignored};
 
 const NODES: u32 = 3;
 /// The number of nodes that join during the demo.
@@ -86,7 +87,7 @@ pub async fn run(args: DemoArgs) -> u8 {
 
 /// Returns whether the tour finished and all checks passed.
 async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
-    let mut signals = Signals::new()?;
+    let mut signals = StopSignals::of_command()?;
     let env = Env::real()?;
     let began_us = env.clock.monotonic_us();
     let DemoArgs { from, seed, keep } = args;
@@ -102,16 +103,15 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
         program: std::env::current_exe().context("cannot locate the current executable")?,
         dir: dir.path().to_owned(),
         port_base: 1,
-        // Also find ports for the nodes that join later.
-        nodes: NODES + JOINING,
+        hosts: Hosts::default(),
+        nodes: NODES,
         engine: EngineKind::Fjall,
         zones: Vec::new(),
         tls: false,
         variables,
     };
-    layout.choose_ports(&env).await?;
+    let _ports = layout.choose_ports(&env, NODES + JOINING).await?;
     layout.check()?;
-    layout.nodes = NODES;
     println!("Annulus demo (seed {seed}), running in {}", dir.path().display());
     if let Some(note) = UNOPTIMISED_NOTE {
         println!("{note}");
@@ -163,7 +163,7 @@ async fn run_tour(
     picked: &Selection,
     seed: u64,
     report: &mut Report,
-    signals: &mut Signals,
+    signals: &mut StopSignals,
 ) -> TourEnd {
     let limit_us = u64::try_from(TOUR_TIMEOUT.as_micros()).unwrap_or(u64::MAX);
     let end_us = env.clock.monotonic_us().saturating_add(limit_us);

@@ -1,6 +1,6 @@
 //! `annulus dev`: a local multi-process cluster for development.
 //!
-//! Plain `annulus dev` is the supervisor (`up`). It starts the nodes, prints commands to try, reports nodes that exit,
+//! Plain `annulus dev` is the supervisor (`up`). It starts the nodes, prints how to use them (`ready`), reports nodes that exit,
 //! and stops them all on a signal. `add-node`, `stop-node` and `start-node` (`control`) act on that cluster from a
 //! second terminal, as does `scale`. The processes share their state through one file (`state`).
 //! With `--redis`, the supervisor also runs a Redis gateway (`gateway`).
@@ -11,16 +11,17 @@
 
 mod control;
 mod gateway;
+mod ready;
 mod scale;
 mod state;
 mod up;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use annulus_engine::EngineKind;
 use annulus_text::units::count_in;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 use crate::cluster::{UsageError, exit_code};
 
@@ -29,6 +30,7 @@ Examples:
   annulus dev
   annulus dev --tls
   annulus dev --redis
+  annulus dev --nodes 1 --port-base 0 -o json
   annulus dev --nodes 5 --dir /tmp/five --zones a,b,c
   annulus dev stop-node 2 --dir /tmp/five --kill
   annulus dev start-node 2 --dir /tmp/five
@@ -59,9 +61,15 @@ struct ClusterOptions {
     /// Number of nodes [default: 3, or as in the existing cluster]
     #[arg(long, value_name = "N", value_parser = count_in(1..=64_u32))]
     nodes: Option<u32>,
-    /// Client port of node 1 [default: 7400]
-    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    /// Client port of node 1; 0 chooses free ports [default: 7400]
+    #[arg(long, value_name = "PORT")]
     port_base: Option<u16>,
+    /// Address of the client and HTTP ports, such as 0.0.0.0 in a container [default: 127.0.0.1]
+    #[arg(long, value_name = "IP")]
+    listen: Option<IpAddr>,
+    /// Host name that clients and this command use for the nodes [default: that of --listen, or 127.0.0.1]
+    #[arg(long, value_name = "HOST", requires = "listen")]
+    advertise: Option<String>,
     /// Number of shards in a new cluster, a power of two from 1 to 1024 [default: 128]
     #[arg(long, value_name = "N", value_parser = count_in(0..=u32::MAX))]
     shards: Option<u32>,
@@ -81,6 +89,20 @@ struct ClusterOptions {
     #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "127.0.0.1:6379")]
     #[arg(value_parser = gateway::parse_addr)]
     redis: Option<SocketAddr>,
+    /// What is printed once the cluster accepts writes [default: table]
+    #[arg(short, long, value_name = "FORMAT", value_enum)]
+    output: Option<Output>,
+    /// Stop when standard input closes, as it does when the program that holds its pipe ends
+    #[arg(long)]
+    until_eof: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Output {
+    /// The addresses, and commands to try
+    Table,
+    /// One line with `dir`, `endpoints` and `http`
+    Json,
 }
 
 #[derive(Debug, Subcommand)]

@@ -6,6 +6,7 @@ use annulus_client::ClientTls;
 use annulus_redis::{Options, Server, StartError};
 use annulus_runtime::Env;
 use annulus_runtime::logging::LogLevel;
+use annulus_runtime::shutdown::StopSignals;
 use annulus_text::units::count_in;
 use annulus_tls::ServerTls;
 use anyhow::Context as _;
@@ -110,17 +111,14 @@ pub async fn run(args: RedisArgs, open_files: Option<u64>) -> u8 {
 async fn serve(options: Options) -> anyhow::Result<u8> {
     // As for a node, a closed terminal or a log rotation must not stop the process.
     let _hangup = signal(SignalKind::hangup())?;
-    let (mut terminate, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut signals = StopSignals::of_server()?;
     let env = Env::real()?;
     let server = tokio::select! {
         started = Server::start(env.clone(), options) => started?,
-        _ = terminate.recv() => return Ok(0),
-        _ = interrupt.recv() => return Ok(0),
+        _ = signals.next() => return Ok(0),
     };
     let (reason, code) = tokio::select! {
-        _ = terminate.recv() => ("SIGTERM".to_owned(), 0),
-        _ = interrupt.recv() => ("SIGINT".to_owned(), 0),
+        name = signals.next() => (name.to_owned(), 0),
         reason = env.tasks.stop_requested() => (reason, 1),
     };
     tracing::info!(reason, "stopping");

@@ -281,8 +281,7 @@ async fn dev_cluster_runs_a_redis_gateway_and_stops_it() {
     assert_eq!(redis(&addr, "SET greeting hello"), "+OK");
     assert!(dir.path().join("redis.log").exists());
 
-    // The next run replaces the gateway of a killed supervisor.
-    run(dev("stop-node 1"), TIMEOUT).await.assert(0, "node 1");
+    // The node and the gateway of a killed supervisor end in time for the next run.
     supervisor.0.kill().await.unwrap();
     let supervisor = start("").await;
     assert_eq!(redis(&addr, "STRLEN greeting"), ":5");

@@ -1,4 +1,4 @@
-//! Starts, identifies and stops child processes, and handles this process's shutdown signals.
+//! Starts, identifies and stops child processes.
 //!
 //! A process is identified by its pid *and* its command line. Pids are reused and a recorded pid may predate a reboot,
 //! so signalling by pid alone could hit an unrelated process. A race remains between the check and the signal, but only
@@ -19,7 +19,6 @@ use annulus_runtime::{Disk, Open};
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
-use tokio::signal::unix::{self, SignalKind, signal};
 
 use self::state::{ProcessState, inspect};
 use super::{POLL_INTERVAL, Variables};
@@ -144,7 +143,8 @@ pub async fn stop_processes(processes: &[Process], first: Signal, limit: Duratio
     StopOutcome { killed: survivors.len() - left.min(survivors.len()), left }
 }
 
-async fn gone_within(processes: &[Process], limit: Duration) -> bool {
+/// Waits up to `limit`, and returns whether all processes are gone.
+pub async fn gone_within(processes: &[Process], limit: Duration) -> bool {
     let gone = async {
         while !processes.iter().all(Process::is_gone) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -171,31 +171,6 @@ pub fn log_tail(disk: &dyn Disk, path: &Path) -> String {
             lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
         }
         Err(error) => format!("(no log available: {error})"),
-    }
-}
-
-/// Receives SIGTERM and SIGINT (Ctrl-C).
-#[derive(Debug)]
-pub struct Signals {
-    terminate: unix::Signal,
-    interrupt: unix::Signal,
-}
-
-impl Signals {
-    /// Installs the handlers. From then on, neither signal terminates the process by itself.
-    pub fn new() -> std::io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        })
-    }
-
-    /// Waits for the next signal and returns its name. Cancel-safe.
-    pub async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-        }
     }
 }
 

@@ -113,7 +113,7 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     control.store(&state)?;
     drop(control);
 
-    let addr = layout.addr(id, Port::Client).to_string();
+    let addr = layout.endpoint(id, Port::Client);
     let answers = Client::builder().endpoints([&*addr]).deadline(START_TIMEOUT).env(admin);
     let failure = tokio::select! {
         connected = answers.connect() => match connected {
@@ -161,7 +161,7 @@ pub(super) async fn add_node(dir: &Path, zone: Option<&str>) -> anyhow::Result<(
     control.store(&state)?;
     drop(control);
 
-    let addr = layout.addr(id, Port::Client).to_string();
+    let addr = layout.endpoint(id, Port::Client);
     let coming = tokio::time::timeout(START_TIMEOUT, until_up(&admin, &before, id));
     let failure = tokio::select! {
         came = coming => match came {

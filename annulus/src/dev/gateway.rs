@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use annulus_runtime::shutdown::Lifeline;
 use annulus_runtime::{Env, Network};
 use annulus_tls::ClientTls;
 use anyhow::{Context as _, bail};
@@ -99,6 +100,7 @@ impl Gateway {
         let file = file.with_context(|| format!("cannot open {}", log.display()))?;
         let mut command = Command::new(&layout.program);
         command.args(&args).env_remove("ANNULUS_CA").process_group(0).kill_on_drop(true);
+        command.env(Lifeline::VARIABLE, layout.lifeline());
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn();
         let child = child.context("cannot start the Redis gateway")?;
         let pid = child.id().context("the Redis gateway exited immediately")?;

@@ -4,6 +4,7 @@
 //! D/dev.json       the nodes and their processes (State)
 //! D/LOCK           held by the supervising `annulus dev` while it runs
 //! D/control/LOCK   held while dev.json is updated
+//! D/lifeline       locked by the supervisor, so that the nodes notice its end
 //! D/certs/         with TLS: the CA, and the certificates of the nodes and the admin
 //! D/node-ID/       a node's data directory
 //! D/redis.log      with --redis: the gateway's log
@@ -26,7 +27,7 @@ use annulus_runtime::{DiskLock, Env};
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Layout, Process, UsageError, Variables};
+use crate::cluster::{Hosts, Layout, Process, UsageError, Variables};
 
 const FILE: &str = "dev.json";
 const CONTROL: &str = "control";
@@ -58,6 +59,8 @@ pub(super) struct State {
     /// The pid of the supervisor. `None` if there is none, or it is shutting down.
     pub(super) pid: Option<u32>,
     pub(super) port_base: u16,
+    #[serde(default)]
+    pub(super) hosts: Hosts,
     pub(super) engine: String,
     pub(super) zones: Vec<String>,
     #[serde(default)]
@@ -84,6 +87,7 @@ impl State {
         Self {
             pid: Some(std::process::id()),
             port_base: layout.port_base,
+            hosts: layout.hosts.clone(),
             engine: layout.engine.to_string(),
             zones: layout.zones.clone(),
             tls: layout.tls,
@@ -119,6 +123,7 @@ impl State {
             program: std::env::current_exe().context("cannot locate the current executable")?,
             dir: dir.to_owned(),
             port_base: self.port_base,
+            hosts: self.hosts.clone(),
             nodes: u32::try_from(self.nodes.len())?,
             engine,
             zones: self.zones.clone(),
@@ -144,6 +149,13 @@ impl State {
         if let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) {
             node.pid = pid;
         }
+    }
+
+    /// The nodes' last known processes, which may have ended.
+    pub(super) fn recorded(&self) -> impl Iterator<Item = Process> {
+        self.nodes
+            .iter()
+            .filter_map(|node| Some(Process { pid: node.pid?, args: node.args.clone() }))
     }
 
     /// All recorded processes that are running.
@@ -263,6 +275,7 @@ mod tests {
             program: PathBuf::from("annulus"),
             dir: dir.to_owned(),
             port_base: 7400,
+            hosts: Hosts { listen: None, advertise: Some("localhost".to_owned()) },
             nodes: 2,
             engine: EngineKind::Sled,
             zones: vec!["a".to_owned()],

@@ -18,27 +18,65 @@ use annulus_kvctl::output::notice;
 use annulus_proto::v1::UserRoles;
 use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Env;
+use annulus_runtime::shutdown::StopSignals;
 use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
+use tokio::sync::oneshot;
 
 use super::ClusterOptions;
 use super::gateway::{self, Gateway};
+use super::ready::{self, Started};
 use super::state::{DevDir, State};
 use crate::certs;
 use crate::cluster::{
-    Layout, LocalCluster, Port, Process, Ready, STOP_TIMEOUT, Signals, UsageError, connect,
+    Hosts, Layout, LocalCluster, Process, STOP_TIMEOUT, UsageError, connect, gone_within,
     report_ignored, shared_settings, stop_processes, wait_ready,
 };
 use crate::config::DEFAULT_ADMIN;
-use crate::init::{self, Created, STARTUP_TIMEOUT, Settings};
-use crate::out::shell_quote;
+use crate::init::{self, STARTUP_TIMEOUT, Settings};
 
 const NODES: u32 = 3;
 const PORT_BASE: u16 = 7400;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Chosen ports leave room for this many added nodes.
+const SPARE_NODES: u32 = 4;
+/// How long the nodes of a supervisor that was killed may take to end.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The reasons to stop the cluster.
+struct Stops {
+    signals: StopSignals,
+    end_of_input: Option<oneshot::Receiver<()>>,
+}
+
+impl Stops {
+    fn new(until_eof: bool) -> std::io::Result<Self> {
+        let mut stops = Self { signals: StopSignals::of_command()?, end_of_input: None };
+        if until_eof {
+            let (ended, end) = oneshot::channel();
+            stops.end_of_input = Some(end);
+            // The runtime would wait for a blocking task at its shutdown.
+            annulus_runtime::threads::spawn("stdin", move || {
+                // An error ends the input too.
+                drop(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+                drop(ended);
+            })?;
+        }
+        Ok(stops)
+    }
+
+    /// Waits for a reason, and names it. Cancel-safe. Must not be called again after it has returned.
+    async fn next(&mut self) -> &'static str {
+        let Some(end) = &mut self.end_of_input else { return self.signals.next().await };
+        tokio::select! {
+            name = self.signals.next() => name,
+            _ = end => "end of input",
+        }
+    }
+}
 
 pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow::Result<()> {
-    let mut signals = Signals::new()?;
+    let mut signals = Stops::new(options.until_eof)?;
     let env = Env::real()?;
     let (chosen, temporary) = match dir {
         Some(dir) => (dir, None),
@@ -54,10 +92,12 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         bail!("a dev cluster is already running in {place}; stop it, or choose another --dir");
     };
     let former = dev_dir.load()?;
-    // A supervisor that was killed leaves its gateway running, and no other command can stop it.
+    // A killed supervisor of 0.1.6 or older leaves its gateway running, and no other command can stop it.
     if let Some((pid, args)) = former.as_ref().and_then(|state| state.gateway.clone()) {
         gateway::stop(&Process { pid, args }).await;
     }
+    let orphans: Vec<Process> = former.iter().flat_map(State::recorded).collect();
+    gone_within(&orphans, ORPHAN_TIMEOUT).await;
     if let Some((id, process)) = former.as_ref().and_then(|state| state.running().pop()) {
         bail!(
             "node {id} from an earlier run is still running (process {}); stop it with `annulus dev stop-node {id} \
@@ -65,7 +105,14 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
             process.pid
         );
     }
-    let layout = resolve_layout(&options, former.as_ref(), dev_dir.dir())?;
+    let mut layout = resolve_layout(&options, former.as_ref(), dev_dir.dir())?;
+    let _ports = match options.port_base {
+        Some(0) => layout.choose_ports(&env, layout.nodes + SPARE_NODES).await?,
+        _ => Vec::new(),
+    };
+    if layout.hosts.is_exposed() && !layout.tls {
+        notice("anyone who reaches the ports of --listen can read and write all data");
+    }
     report_variables(&layout);
     if let Some(size) = layout.auto_memory()? {
         notice(&format!("memory auto is {size} for each node"));
@@ -107,7 +154,7 @@ fn report_variables(layout: &Layout) {
     report_ignored(&layout.variables, why);
 }
 
-/// Builds the layout. Flags override the existing cluster's options (except its ports), which override the defaults.
+/// Builds the layout. Flags override the existing cluster's options (except its addresses), which override the defaults.
 fn resolve_layout(
     options: &ClusterOptions,
     former: Option<&State>,
@@ -130,7 +177,8 @@ fn resolve_layout(
     let layout = Layout {
         program: std::env::current_exe().context("cannot locate the current executable")?,
         dir: dir.to_owned(),
-        port_base: options.port_base.unwrap_or(PORT_BASE),
+        port_base: options.port_base.filter(|base| *base != 0).unwrap_or(PORT_BASE),
+        hosts: Hosts { listen: options.listen, advertise: options.advertise.clone() },
         nodes,
         engine: options.engine.or(held_engine).unwrap_or_default(),
         zones: options.zones.clone().or(held_zones).unwrap_or_default(),
@@ -152,21 +200,13 @@ struct Dev {
     is_unwritable: bool,
 }
 
-/// A cluster that is ready for use.
-struct Started {
-    created: Created,
-    ready: Ready,
-    /// The number of nodes that responded.
-    answering: usize,
-}
-
 impl Dev {
     /// Runs until a signal arrives. The caller must then call [`Dev::stop`].
     async fn serve(
         &mut self,
         options: &ClusterOptions,
         is_temporary: bool,
-        signals: &mut Signals,
+        signals: &mut Stops,
     ) -> anyhow::Result<()> {
         let began_us = self.env.clock.monotonic_us();
         let layout = self.cluster.layout().clone();
@@ -189,7 +229,7 @@ impl Dev {
                 }
             }
         }
-        print_instructions(&layout, &started, options, began_us, is_temporary);
+        ready::print(&layout, &started, options, began_us, is_temporary);
         self.update_state(|state| state.starting = false).await;
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -411,89 +451,6 @@ async fn enable_auth(env: &Env, client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Prints the cluster's addresses and some commands to try.
-fn print_instructions(
-    layout: &Layout,
-    started: &Started,
-    options: &ClusterOptions,
-    began_us: u64,
-    is_temporary: bool,
-) {
-    let Started { created, ready, answering } = started;
-    let what = if created.now { "new cluster" } else { "resumed cluster" };
-    let (shards, groups) = (ready.table.shards.len(), ready.table.groups.len());
-    println!("{what} {}, {shards} shards in {groups} groups", created.cluster);
-    println!("{answering} of {} nodes are responding", layout.nodes);
-    for id in layout.ids() {
-        println!(
-            "  node {id}  client {}  peer {}  http {}  log {}",
-            layout.addr(id, Port::Client),
-            layout.addr(id, Port::Peer),
-            layout.addr(id, Port::Http),
-            layout.log(id).display()
-        );
-    }
-    let scheme = if layout.tls { "https" } else { "http" };
-    println!("console: {scheme}://{}/", layout.addr(1, Port::Http));
-    if let Some(addr) = options.redis {
-        println!("redis: {addr}  log {}", gateway::log(layout).display());
-    }
-    let first = ready.first_us.saturating_sub(began_us);
-    let all = ready.all_us.saturating_sub(began_us);
-    println!(
-        "the first shard was writable after {}, all shards after {}",
-        seconds(first),
-        seconds(all)
-    );
-    if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE {
-        println!("{note}");
-    }
-    let fixed_now = options.shards.is_some() || options.lanes.is_some();
-    if fixed_now && !created.now {
-        notice("--shards and --lanes were ignored: they apply only to a new cluster");
-    }
-    let program = shell_quote(&layout.program);
-    let endpoints = layout.endpoints().join(",");
-    let dir = shell_quote(&layout.dir);
-    println!("\nTry this in another terminal:");
-    println!("  export ANNULUS_ENDPOINTS={endpoints}");
-    let mut credentials = String::new();
-    if layout.tls {
-        for (name, file) in [("ca", "ca.pem"), ("cert", "admin.pem"), ("key", "admin.key")] {
-            let path = shell_quote(&layout.certs_dir().join(file));
-            println!("  export ANNULUS_{}={path}", name.to_uppercase());
-            credentials += &format!(" --{name} {path}");
-        }
-    }
-    for command in ["put hello world", "get hello --receipt", "explain key hello", "status"] {
-        println!("  {program} kvctl {command}");
-    }
-    if layout.tls {
-        println!("  {program} kvctl auth whoami");
-    }
-    println!("or without the {}:", if layout.tls { "variables" } else { "variable" });
-    println!("  {program} kvctl --endpoints {endpoints}{credentials} put hello world");
-    if let Some(addr) = options.redis {
-        gateway::print_commands(layout, addr);
-    }
-    if layout.nodes > 1 {
-        println!("Kill a node and restart it:");
-        println!("  {program} dev stop-node 2 --dir {dir} --kill");
-        println!("  {program} dev start-node 2 --dir {dir}");
-    }
-    let action = if is_temporary {
-        "stops the cluster and removes its directory"
-    } else {
-        "stops the cluster"
-    };
-    println!("\nCtrl-C {action}.");
-}
-
-/// Formats microseconds as seconds with two decimal places.
-fn seconds(us: u64) -> String {
-    format!("{}.{:02} s", us / 1_000_000, us % 1_000_000 / 10_000)
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_engine::EngineKind;
@@ -535,12 +492,5 @@ mod tests {
         let total_bytes = 3 * share("auto", 3).unwrap().unwrap().0;
         assert!(total_bytes < annulus_node::memory_limit_bytes().unwrap() / 2);
         assert!(share("auto", u32::MAX).is_err());
-    }
-
-    #[test]
-    fn paths_are_quoted_for_the_shell() {
-        assert_eq!(shell_quote(Path::new("/opt/annulus-0.1/annulus")), "/opt/annulus-0.1/annulus");
-        assert_eq!(shell_quote(Path::new("/a b/it's")), r"'/a b/it'\''s'");
-        assert_eq!(seconds(1_234_567), "1.23 s");
     }
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use annulus_load::Workload;
 use annulus_runtime::Env;
+use annulus_runtime::shutdown::StopSignals;
 use anyhow::{Context as _, Result, ensure};
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{Compare, MAX_KEYS};
 use crate::baselines::disk::RandomReads;
@@ -207,19 +207,11 @@ fn report_failure(system: System, error: &anyhow::Error, failures: &mut Vec<Stri
     failures.push(failure);
 }
 
-/// Waits for a termination signal, and returns a description of it.
+/// Waits for a termination signal, and returns its name.
 pub async fn interrupted() -> &'static str {
-    let (Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)) = (
-        signal(SignalKind::interrupt()),
-        signal(SignalKind::terminate()),
-        signal(SignalKind::hangup()),
-    ) else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = interrupt.recv() => "interrupted",
-        _ = terminate.recv() => "terminated",
-        _ = hangup.recv() => "terminal closed",
+    match StopSignals::of_command() {
+        Ok(mut signals) => signals.next().await,
+        Err(_) => std::future::pending().await,
     }
 }
 

@@ -14,6 +14,7 @@ pub mod network;
 mod pool;
 pub mod random;
 mod round;
+pub mod shutdown;
 pub mod tasks;
 pub mod threads;
 mod weaken;

@@ -9,7 +9,8 @@
 //! - Every wait has a timeout, except for the exit of a killed process.
 //! - After [`Process::kill9`] or [`Process::stop`], the process has exited and its ports are free.
 //!
-//! If the harness itself gets SIGKILL, no guard runs and its children survive.
+//! If the harness itself gets SIGKILL, no guard runs. Nodes and gateways then end by their [`Lifeline`], unless they are
+//! paused, or of release 0.1.6 or older.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use annulus_runtime::shutdown::Lifeline;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -35,6 +37,7 @@ pub struct Process {
     /// Set once the child has been reaped. Its process id is invalid from then on.
     status: Option<ExitStatus>,
     log: PathBuf,
+    _lifeline: Lifeline,
 }
 
 impl Process {
@@ -66,8 +69,10 @@ impl Process {
             .open(&log)
             .with_context(|| format!("cannot open {}", log.display()))?;
         let errors = output.try_clone().context("cannot duplicate the log file handle")?;
+        let _lifeline = Lifeline::hold(&log).context("cannot lock the log file")?;
         let child = Command::new(program)
             .args(args)
+            .env(Lifeline::VARIABLE, &log)
             .env_remove("ANNULUS_LOG_LEVEL")
             .envs(variables)
             .stdin(Stdio::null())
@@ -75,7 +80,7 @@ impl Process {
             .stderr(errors)
             .spawn()
             .with_context(|| format!("cannot start {name} from {}", program.display()))?;
-        Ok(Self { name: name.to_owned(), child, status: None, log })
+        Ok(Self { name: name.to_owned(), child, status: None, log, _lifeline })
     }
 
     #[must_use]

@@ -5,12 +5,12 @@
 //! - Installing a handler awaits nothing, so work in another branch of a `select!` cannot get ahead of it.
 
 use std::future::poll_fn;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::Poll;
 use std::time::Duration;
 
 use annulus_client::Error;
+use annulus_runtime::shutdown::is_ignored;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
@@ -107,28 +107,10 @@ impl Signals {
     }
 }
 
-/// Whether this process ignores `signal`. Without `/proc`, only SIGHUP and SIGINT are checked.
-pub fn is_ignored(signal: Signal) -> bool {
-    if let Some(mask) = ignored_mask() {
-        return mask & (1 << (signal.as_raw() - 1)) != 0;
-    }
-    // A child inherits the setting, and survives the signal only if it is ignored.
-    let mut probe = Command::new("/bin/sh");
-    probe.args(["-c", &format!("kill -{} $$", signal.as_raw())]);
-    [Signal::HUP, Signal::INT].contains(&signal) && probe.status().is_ok_and(|it| it.success())
-}
-
-fn ignored_mask() -> Option<u64> {
-    #[expect(clippy::disallowed_methods, reason = "the kernel answers this without a disk")]
-    let status = std::fs::read("/proc/self/status").ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u64::from_str_radix(mask.trim(), 16).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
+    use std::process::Command;
 
     use futures_util::FutureExt;
     use rustix::process::{getpid, kill_process};

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use annulus_runtime::shutdown::StopSignals;
 use anyhow::Result;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 /// Tools such as `timeout` signal both the process and its group. Signals this close together count as one.
@@ -35,14 +35,13 @@ impl Interrupts {
         Self { requests: requests.chain(stream::pending()).boxed(), last: None }
     }
 
-    /// Takes over SIGINT and SIGTERM for the rest of the process.
+    /// Takes over the stop signals for the rest of the process.
     pub fn from_signals() -> Result<Self> {
-        let listen =
-            |kind| signal(kind).map(|mut signal| stream::poll_fn(move |cx| signal.poll_recv(cx)));
-        Ok(Self::new(stream::select(
-            listen(SignalKind::interrupt())?,
-            listen(SignalKind::terminate())?,
-        )))
+        let next = |mut signals: StopSignals| async move {
+            signals.next().await;
+            Some(((), signals))
+        };
+        Ok(Self::new(stream::unfold(StopSignals::of_command()?, next)))
     }
 
     /// Runs `phase`, or drops it and fails with [`Interrupted`].

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_client::Error;
+use annulus_runtime::shutdown::is_ignored;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::process::Signal;
@@ -31,7 +32,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 use crate::commands::lease::failure;
 use crate::exit;
 use crate::output::Answer;
-use crate::signals::{Signals, code_of_signal, is_ignored, setup_failed};
+use crate::signals::{Signals, code_of_signal, setup_failed};
 
 /// Marks a process as a supervisor, and names the descriptor of its pipe.
 pub const PIPE_VARIABLE: &str = "ANNULUS_LOCK_SUPERVISOR";
