@@ -56,6 +56,7 @@ mod sled;
 mod smoke;
 mod stock_grpc;
 mod support;
+mod test_server;
 mod tls;
 mod transactions;
 mod tutorial;

@@ -39,6 +39,7 @@ fn assert_refused<T>(result: Result<T, impl Into<Error>>) {
     let error: Error = result.err().unwrap().into();
     let ErrorKind::BadRequest { field, message } = &error.kind else { panic!("{error}") };
     assert!(field == "quota" && message.contains(SHOP_IS_FULL), "{error}");
+    assert!(error.is_quota_full());
     assert_eq!(error.may_have_applied, MayHaveApplied::No);
 }
 

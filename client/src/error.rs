@@ -65,6 +65,12 @@ impl Error {
     pub fn is_lease_ended(&self) -> bool {
         self.kind.is_lease_ended()
     }
+
+    /// Whether a write was refused because its prefix has reached its quota.
+    #[must_use]
+    pub fn is_quota_full(&self) -> bool {
+        self.kind.is_prefix_full()
+    }
 }
 
 impl From<annulus_types::Error> for Error {

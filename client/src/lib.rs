@@ -133,6 +133,8 @@ mod routes;
 mod scan;
 mod session;
 mod stats;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod transact;
 mod watch;
 mod watch_link;

@@ -18,6 +18,7 @@ use annulus_proto::v1;
 use annulus_types::Revision;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 
 pub(crate) use self::merge::{Delivery, Merge};
@@ -138,6 +139,13 @@ impl Watcher {
                 None => merge.receive().await?,
             }
         }
+    }
+
+    /// Returns the events as a stream, which ends after an error. To save positions, use [`Watcher::next`] instead.
+    #[must_use]
+    pub fn stream(self) -> BoxStream<'static, Result<WatchEvent, Error>> {
+        let next = |mut watcher: Self| async { Ok(Some((watcher.next().await?, watcher))) };
+        stream::try_unfold(self, next).boxed()
     }
 
     /// The position just after the last event that [`Watcher::next`] returned. It also advances while `next` waits.

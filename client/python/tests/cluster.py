@@ -1,19 +1,18 @@
 """A local cluster of the binary in ANNULUS_BIN, and a proxy that disturbs the calls to it."""
 
 import os
-import random
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import grpc
 
 from annulus import _pb as pb
+from annulus import testing
 
 PATIENCE = 60
 RESET = "connection reset"
@@ -26,26 +25,10 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
-def free_port_base() -> int:
-    """Finds room for four nodes below the ephemeral ports, so that a stopped node gets its ports back."""
-    # The ports are free again until the nodes start, so parallel workers must not try the same ones.
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    bases = range(26000, 27000, 40)[worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
-    for base in random.sample(bases, len(bases)):
-        with suppress(OSError), ExitStack() as sockets:
-            for port in range(base, base + 40):
-                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
-            return base
-    raise RuntimeError("no free ports between 26000 and 26999")
-
-
 class Cluster:
-    def __init__(self, directory: Path, nodes: int) -> None:
-        assert "ANNULUS_BIN" in os.environ, "set ANNULUS_BIN to the path of the annulus binary"
-        self.binary = os.path.abspath(os.environ["ANNULUS_BIN"])
-        self.directory = directory
-        self.base = free_port_base()
-        self.endpoints = [f"127.0.0.1:{self.base + 10 * n}" for n in range(nodes)]
+    def __init__(self, started: testing.Cluster) -> None:
+        self.binary, self.directory, self.endpoints = started.program, started.directory, started.endpoints
+        self.base = int(self.endpoints[0].split(":")[1])
         self.environment = {"PATH": os.environ["PATH"], "ANNULUS_ENDPOINTS": ",".join(self.endpoints)}
 
     def attempt(self, *args: str) -> subprocess.CompletedProcess[str]:
@@ -63,18 +46,9 @@ class Cluster:
 
 @contextmanager
 def start(parent: Path, *, nodes: int = 3, tls: bool = False) -> Iterator[Cluster]:
-    cluster = Cluster(parent / "cluster", nodes)
-    command = [cluster.binary, "dev", f"--dir={cluster.directory}", f"--port-base={cluster.base}", f"--nodes={nodes}"]
-    command += ["--shards=8"] + ["--tls"] * tls
-    log = parent / "dev.log"
-    with log.open("w") as out, subprocess.Popen(command, env=cluster.environment, stdout=out, stderr=out) as process:
-        try:
-            # It prints example commands once the cluster is ready.
-            wait_until(lambda: "kvctl" in log.read_text() or process.poll() is not None)
-            assert process.poll() is None, log.read_text()
-            yield cluster
-        finally:
-            process.terminate()
+    args = [f"--dir={parent / 'cluster'}", "--shards=8"] + ["--tls"] * tls
+    with testing.cluster(nodes, args=args, env={"PATH": os.environ["PATH"]}) as started:
+        yield Cluster(started)
 
 
 Forward = Callable[[], bytes]

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 from annulus._keys import Keys
-from cluster import Cluster, Forward, Proxy, first, free_port_base, wait_until
+from cluster import Cluster, Forward, Proxy, first, wait_until
 
 import annulus
 from annulus import Client, Delete, Exists, Expect, Put
@@ -165,7 +165,8 @@ def test_bad_arguments_name_their_field(client: Client) -> None:
 
 
 def test_connecting_skips_dead_endpoints(cluster: Cluster) -> None:
-    dead = f"127.0.0.1:{free_port_base()}"
+    # No node uses this port of its ten.
+    dead = f"127.0.0.1:{cluster.base + 5}"
     with pytest.raises(annulus.Unavailable, match=dead):
         annulus.connect(dead, timeout=0.3)
     with annulus.connect(f"{dead}, {cluster.endpoints[1]}") as client:

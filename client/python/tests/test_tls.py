@@ -109,7 +109,7 @@ def test_a_refused_certificate_is_reported_and_its_renewal_is_used(
 
         async def main(blocking: annulus.Client) -> None:
             # The second endpoint never answers, so this client cannot tell that its certificate is refused everywhere.
-            endpoints = [*secure.endpoints, f"127.0.0.1:{secure.base + 39}"]
+            endpoints = [*secure.endpoints, f"127.0.0.1:{secure.base + 5}"]
             async with annulus.aio.connect(endpoints, ca=ca, cert=cert, key=key, timeout=2) as client:
                 watch, blocking_watch = await client.watch("k"), blocking.watch("k")
                 shutil.copy(ca, certs / "ca.pem")

@@ -1,0 +1,53 @@
+"""`annulus.testing`, and the guide that shows it."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from cluster import PATIENCE, wait_until
+
+from annulus import testing
+
+GUIDE = Path(__file__).parents[3] / "docs/testing-applications.md"
+
+
+def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
+    blocks = re.findall(r"```python\n# (\S+)\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    for name, source in blocks:
+        (tmp_path / name).write_text(source)
+    env = os.environ | {"ANNULUS_BIN": os.path.abspath(os.environ["ANNULUS_BIN"])}
+    command = [sys.executable, "-m", "pytest", "-W", "error"]
+    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=3 * PATIENCE)
+    assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout
+
+
+def test_nothing_is_left_of_a_killed_runner() -> None:
+    source = """if True:
+        import annulus.testing
+        with annulus.testing.cluster(args=["--shards=4"]) as cluster:
+            print(cluster.endpoints[0], cluster.directory, flush=True)
+            input()
+    """
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", source], stdin=pipe, stdout=pipe, start_new_session=True) as runner:
+        assert runner.stdout
+        endpoint, directory = runner.stdout.readline().decode().split()
+        assert Path(directory).exists()
+        os.killpg(runner.pid, signal.SIGKILL)
+    wait_until(lambda: not Path(directory).exists())
+    with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", int(endpoint.split(":")[1]))):
+        pytest.fail("the node is still running")
+
+
+def test_a_failure_has_the_messages_of_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(RuntimeError, match="--nodes"), testing.cluster(0):
+        pass
+    monkeypatch.setenv("ANNULUS_BIN", "/no/such/annulus")
+    with pytest.raises(FileNotFoundError, match="/no/such/annulus"), testing.cluster():
+        pass
