@@ -152,8 +152,8 @@ impl Layout {
             return refused("zone names must not be empty".to_owned());
         }
         let host = self.endpoint(1, Port::Client);
-        if self.tls && !["localhost:", "127.0.0.1:", "[::1]:"].iter().any(|it| host.starts_with(it))
-        {
+        let (name, _) = host.rsplit_once(':').expect("an endpoint has a port");
+        if self.tls && !matches!(name, "localhost" | "127.0.0.1" | "[::1]") {
             return refused(format!(
                 "the cluster's certificate covers only localhost, not {host}; use --listen 0.0.0.0 without --advertise"
             ));
@@ -180,8 +180,10 @@ impl Layout {
     pub fn addr(&self, id: u32, port: Port) -> SocketAddr {
         // `check` rejects layouts whose ports do not fit.
         let number = u16::try_from(self.port_number(id, port)).unwrap_or(u16::MAX);
-        let ip = self.hosts.listen.filter(|_| port != Port::Peer);
-        SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), number)
+        match (self.hosts.listen, port) {
+            (Some(ip), Port::Client | Port::Http) => SocketAddr::new(ip, number),
+            _ => SocketAddr::from((Ipv4Addr::LOCALHOST, number)),
+        }
     }
 
     /// Returns the `host:port` at which clients reach a port of node `id`.

@@ -89,7 +89,7 @@ struct ClusterOptions {
     #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "127.0.0.1:6379")]
     #[arg(value_parser = gateway::parse_addr)]
     redis: Option<SocketAddr>,
-    /// What is printed once the cluster accepts writes [default: table]
+    /// Format of the message that says the cluster accepts writes [default: table]
     #[arg(short, long, value_name = "FORMAT", value_enum)]
     output: Option<Output>,
     /// Stop when standard input closes, as it does when the program that holds its pipe ends

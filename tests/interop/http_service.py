@@ -3,7 +3,7 @@
 `service` runs the manual's service behind a default nginx on 1,024 shards, through kills, splits and merges.
 `frozen` runs it behind deploy/nginx.conf while a node does not answer.
 `waiters` keeps a thousand watches and locks waiting at one small node, and `few-files` more than it has room for.
-`rights` uses locks under access control and a rate limit.
+`rights` uses locks under access control and a rate limit, and `queues` with a lost place and too many tickets.
 
 Needs nginx and node on PATH, and a hard limit of at least 16,384 open files.
 """
@@ -30,7 +30,7 @@ from support.clients import install_client, sdk
 from support.cluster import Cluster
 from support.network import HOST, fetch, read_metric, reserve_ports
 from support.nodes import HTTP
-from support.processes import ENVIRONMENT, serve
+from support.processes import ENVIRONMENT, logged, serve
 from support.script import parse_options, require, run_parts
 from support.waiting import wait_until
 
@@ -314,6 +314,24 @@ def check_few_files(options: argparse.Namespace, cleanup: ExitStack) -> None:
     print(f"ok: after {FEW_WAITERS} waiters, others are refused, and renewals take {crowd.slowest_s:.2f} s")
 
 
+def check_queues(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = Cluster(options.annulus, "node", 8, cleanup, nodes=1, env=NODE)
+    port = cluster.ports[0] + HTTP
+    succeed(port, "POST", "/v1/lock/a?ttl=1h")
+    path = "/v1/lock/a?lease=" + answer(send(port, "POST", "/v1/lock/a?ttl=1h&timeout=1ms"))[1]["lease"]
+    wait_until("nobody waits", lambda: read_metric(port, "annulus_watch_parts") == 0)
+    waiting = send(port, "POST", f"{path}&timeout=3s")
+    wait_until("the request waits", lambda: read_metric(port, "annulus_watch_parts") > 0, interval_s=0.05)
+    succeed(port, "DELETE", path)
+    assert answer(waiting)[0] == 412
+
+    for batch in range(33):
+        cluster.client.batch(sdk().Put(f"{{b}}/waiters/{batch}/{number}", "") for number in range(1_000))
+    status, reply = answer(send(port, "POST", "/v1/lock/%7Bb%7D?ttl=1h"))
+    assert status == 400 and "prefix for waiters" in reply["message"], reply
+    print("ok: a waiter learns that its lease was revoked, and an endless queue is refused")
+
+
 def check_rights(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = Cluster(options.annulus, "node", 8, cleanup, tls=True, env=NODE)
     cluster.auth("role grant shop readwrite --prefix shop/")
@@ -353,11 +371,12 @@ def check_rights(options: argparse.Namespace, cleanup: ExitStack) -> None:
         cluster.auth("user remove bob")
         assert waiting.result()[0] == 401, waiting.result()
     wait_until("the lease of a removed user's request is revoked", lambda: leases() == 1 + len(tickets))
+    wait_until("the audit log has the reason", lambda: logged("node1", "abandoned lock request"))
     print("ok: a lock needs rights to its key and its lease, and a refused or throttled request leaves no lease")
 
 
 def main() -> None:
-    parts = {"service": check_service, "frozen": check_frozen}
+    parts = {"service": check_service, "frozen": check_frozen, "queues": check_queues}
     parts |= {"waiters": check_waiters, "few-files": check_few_files, "rights": check_rights}
     options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
     require("nginx", "node")

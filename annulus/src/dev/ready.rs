@@ -1,4 +1,4 @@
-//! What `annulus dev` prints once its cluster accepts writes.
+//! Prints the addresses of a dev cluster once it accepts writes.
 
 use annulus_kvctl::output::notice;
 use serde_json::json;

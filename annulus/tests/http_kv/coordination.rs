@@ -5,9 +5,13 @@ use std::time::Duration;
 use annulus_client::Client;
 use annulus_harness::cluster::{Cluster, READY};
 use annulus_harness::process::wait_until;
+use annulus_proto::v1;
+use annulus_proto::v1::kv_client::KvClient;
+use annulus_types::token_of;
 use serde_json::{Value, json};
 
 use super::{Curl, Reply};
+use crate::support::channel;
 
 pub(super) async fn check(cluster: &Cluster, client: &Client) {
     let [curl, other] = [1, 2].map(|node| Curl { addr: cluster.http(node), tls: None });
@@ -15,6 +19,7 @@ pub(super) async fn check(cluster: &Cluster, client: &Client) {
     Box::pin(failed_transactions_name_their_step(&curl)).await;
     Box::pin(a_ttl_is_renewed_without_the_value(&curl)).await;
     Box::pin(polls_miss_no_event(&curl, &other)).await;
+    Box::pin(a_position_behind_the_history_is_gone(&curl, cluster)).await;
     Box::pin(locks_share_the_queue_of_the_library(&curl, &other, client)).await;
     Box::pin(waiters_take_turns(&curl)).await;
     Box::pin(lost_and_abandoned_locks_end(&curl, client)).await;
@@ -123,6 +128,17 @@ async fn polls_miss_no_event(curl: &Curl, other: &Curl) {
     assert_eq!(fresh["events"], json!([{"type": "ready"}]));
     let mixed = json!({"key": "set/b", "position": fresh["position"]});
     assert_eq!(post(curl, "watch", "", &mixed).await.json()["field"], "position");
+}
+
+async fn a_position_behind_the_history_is_gone(curl: &Curl, cluster: &Cluster) {
+    let first = post(curl, "watch", "", &json!({"key": "old"})).await.json();
+    // Advancing a shard, as a restore does, discards its history.
+    let token = token_of(b"old").0;
+    let advance = v1::AdvanceRequest { header: None, token, min_revision: 1 << 30 };
+    KvClient::new(channel(&cluster.endpoint(1)).await).advance(advance).await.unwrap();
+    let gone = post(curl, "watch", "", &json!({"key": "old", "position": first["position"]})).await;
+    assert_eq!(gone.status, 410, "{gone:?}");
+    assert!(gone.json()["message"].as_str().unwrap().contains("`initial`"));
 }
 
 /// The path of the requests that follow `reply`.

@@ -1,4 +1,4 @@
-//! What ends a process: a stop signal, or the end of the process that owns it.
+//! Stop signals, and the lifeline that ends a process together with its owner.
 //!
 //! An owner holds a shared lock on a file, its [`Lifeline`], and each child waits for an exclusive one. The kernel
 //! releases the lock however the owner ends. Unlike a parent-death signal, this works on macOS too, and for processes
@@ -39,9 +39,12 @@ impl StopSignals {
     /// Waits for the next signal, and returns its name. Cancel-safe.
     pub async fn next(&mut self) -> &'static str {
         poll_fn(|context| {
-            let mut streams = self.0.iter_mut();
-            let ready = streams.find_map(|it| it.1.poll_recv(context).is_ready().then_some(it.0));
-            ready.map_or(Poll::Pending, Poll::Ready)
+            for (name, signal) in &mut self.0 {
+                if signal.poll_recv(context).is_ready() {
+                    return Poll::Ready(*name);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -104,6 +107,8 @@ impl Lifeline {
             if let Err(error) = locked {
                 return tracing::warn!(%error, "this process cannot notice the end of its owner");
             }
+            // The write may hang, and the owner's other children wait for the same lock.
+            drop(file);
             // A failure to write must not keep the process alive.
             drop(writeln!(
                 io::stderr(),

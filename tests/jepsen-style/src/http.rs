@@ -44,7 +44,7 @@ pub(crate) struct HttpClient {
 /// A request.
 struct Ask {
     method: Method,
-    /// What follows `/v1/`, up to a `?` or `&`.
+    /// The path and query after `/v1/`. It ends with `?` or `&`.
     path: String,
     headers: Vec<(HeaderName, String)>,
     body: String,
