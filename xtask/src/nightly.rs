@@ -31,7 +31,8 @@ use crate::step;
 const LOGS: &str = "target/nightly";
 /// `.ci/install-nightly-tools` installs some of the tools here.
 const TOOLS: &str = "target/tools/bin";
-const LIMIT_S: u32 = 1_200;
+/// The longest check waits for two periods of request ids, each of ten minutes.
+const LIMIT_S: u32 = 1_500;
 /// The duration that `--minutes` assumes for a check that has never passed.
 const ASSUMED_S: u64 = 300;
 /// Starts the line in which a check reports a miss that `--allow-slow` has excused.
