@@ -93,6 +93,15 @@ impl Port {
     }
 }
 
+/// The process with which a node ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    ThisProcess,
+    Supervisor,
+    /// A supervisor of 0.1.6 or older, which holds no [`Lifeline`].
+    OldSupervisor,
+}
+
 /// Where clients reach the nodes. The peer ports are always on loopback.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hosts {
@@ -289,7 +298,7 @@ impl Layout {
         disk: &dyn Disk,
         id: u32,
         args: Vec<String>,
-        kill_on_drop: bool,
+        owner: Owner,
     ) -> anyhow::Result<(Child, Process)> {
         let dir = self.data_dir(id);
         disk.create_private_dir(&dir).context("cannot create the node's data directory")?;
@@ -306,10 +315,10 @@ impl Layout {
         // Anyone who reaches the HTTP port of a local cluster also reaches its client port.
         variables.entry("ANNULUS_CONSOLE_KEYS".to_owned()).or_insert_with(|| "on".to_owned());
         variables.entry("ANNULUS_HTTP_KV".to_owned()).or_insert_with(|| "true".to_owned());
-        // A supervisor of 0.1.6 or older holds none.
-        if Lifeline::is_held(&self.lifeline()) {
+        if owner != Owner::OldSupervisor {
             variables.insert(Lifeline::VARIABLE.to_owned(), self.lifeline().display().to_string());
         }
+        let kill_on_drop = owner == Owner::ThisProcess;
         start_child(disk, &self.program, &self.log(id), args, &variables, kill_on_drop)
             .with_context(|| format!("cannot start node {id}"))
     }
@@ -398,7 +407,7 @@ impl LocalCluster {
             self.lifeline = Some(held.with_context(|| format!("cannot lock {}", path.display()))?);
         }
         let (child, process) =
-            self.layout.start(&*self.env.disk, id, self.layout.args(id), true)?;
+            self.layout.start(&*self.env.disk, id, self.layout.args(id), Owner::ThisProcess)?;
         self.children.insert(id, ChildProcess { child, process: process.clone() });
         Ok(process)
     }

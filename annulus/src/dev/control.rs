@@ -107,7 +107,7 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     let args = state.node(id)?.args.clone();
     let disk = env.disk.as_ref();
     report_ignored(&layout.variables, WHY_IGNORED);
-    let (mut child, process) = layout.start(disk, id, args, false)?;
+    let (mut child, process) = layout.start(disk, id, args, state.owner())?;
     state.set_pid(id, Some(process.pid));
     state.retired.remove(&id);
     control.store(&state)?;
@@ -156,7 +156,7 @@ pub(super) async fn add_node(dir: &Path, zone: Option<&str>) -> anyhow::Result<(
         );
     }
     let (log, args) = (layout.log(id), layout.args(id));
-    let (mut child, process) = layout.start(disk, id, args.clone(), false)?;
+    let (mut child, process) = layout.start(disk, id, args.clone(), state.owner())?;
     state.nodes.push(NodeRecord { id, pid: Some(process.pid), args });
     control.store(&state)?;
     drop(control);

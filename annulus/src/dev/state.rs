@@ -27,7 +27,7 @@ use annulus_runtime::{DiskLock, Env};
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Hosts, Layout, Process, UsageError, Variables};
+use crate::cluster::{Hosts, Layout, Owner, Process, UsageError, Variables};
 
 const FILE: &str = "dev.json";
 const CONTROL: &str = "control";
@@ -58,6 +58,8 @@ impl NodeRecord {
 pub(super) struct State {
     /// The pid of the supervisor. `None` if there is none, or it is shutting down.
     pub(super) pid: Option<u32>,
+    #[serde(default)]
+    has_lifeline: bool,
     pub(super) port_base: u16,
     #[serde(default)]
     pub(super) hosts: Hosts,
@@ -86,6 +88,7 @@ impl State {
         let record = |id| NodeRecord { id, pid: None, args: layout.args(id) };
         Self {
             pid: Some(std::process::id()),
+            has_lifeline: true,
             port_base: layout.port_base,
             hosts: layout.hosts.clone(),
             engine: layout.engine.to_string(),
@@ -97,6 +100,11 @@ impl State {
             retired: BTreeSet::new(),
             gateway: None,
         }
+    }
+
+    /// The owner of a node that another command starts.
+    pub(super) fn owner(&self) -> Owner {
+        if self.has_lifeline { Owner::Supervisor } else { Owner::OldSupervisor }
     }
 
     /// Clears all pids if the directory is a copy, because they belong to the original cluster.
@@ -305,6 +313,10 @@ mod tests {
         assert_eq!(again, layout(dir.path()));
         assert!(merged.node(3).unwrap_err().to_string().contains("the nodes are 1, 2"));
         assert_eq!(merged.next_id(), 3);
+        let mut old = serde_json::to_value(&merged).unwrap();
+        old.as_object_mut().unwrap().remove("has_lifeline");
+        let old: State = serde_json::from_value(old).unwrap();
+        assert_eq!((merged.owner(), old.owner()), (Owner::Supervisor, Owner::OldSupervisor));
         // A copied directory does not inherit the pids of the original cluster.
         let copy = tempfile::tempdir().unwrap();
         std::fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();

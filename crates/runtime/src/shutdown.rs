@@ -4,7 +4,7 @@
 //! releases the lock however the owner ends. Unlike a parent-death signal, this works on macOS too, and for processes
 //! that another command has started for the owner.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::future::poll_fn;
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -84,13 +84,6 @@ impl Lifeline {
         let file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
         file.lock_shared()?;
         Ok(Self { _locked: file })
-    }
-
-    /// Whether any process holds the lifeline at `path`.
-    #[must_use]
-    pub fn is_held(path: &Path) -> bool {
-        let file = OpenOptions::new().append(true).open(path);
-        file.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     /// If this process has an owner, starts a thread that kills it once the owner has ended.
