@@ -136,6 +136,7 @@ mod stats;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transact;
+pub mod types;
 mod watch;
 mod watch_link;
 mod wire;
@@ -159,6 +160,7 @@ pub use annulus_types::{
 pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
 #[doc(hidden)]
 pub use backup::{Mark, MarkError, MarkShard, Marks};
+pub use bytes::Bytes;
 pub use cache::{Cache, CacheBuilder, CacheStats, Cached, Source};
 pub use calls::*;
 pub use client::{Builder, Client};
