@@ -1,7 +1,7 @@
 //! Finds the commit that is being built, and passes it to the compiler as `ANNULUS_BUILD_COMMIT`.
 //!
 //! Only this package knows the commit and hands it down at run time, so a new commit recompiles no other package.
-//! `ANNULUS_COMMIT` overrides it. Without that variable, and without git or a checkout, the commit is `unknown`.
+//! `ANNULUS_COMMIT` overrides it. A packaged crate has it in a file. Without git or a checkout, it is `unknown`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,13 +11,21 @@ fn main() {
     let given = std::env::var("ANNULUS_COMMIT").unwrap_or_default();
     // Cargo runs this script in the package's directory.
     let root = Path::new("..");
-    let commit = given.split_whitespace().next().map(str::to_owned).or_else(|| {
+    let given = given.split_whitespace().next().map(str::to_owned);
+    let commit = given.or_else(|| packaged(Path::new("."))).or_else(|| {
         for path in head_files(root) {
             println!("cargo:rerun-if-changed={}", path.display());
         }
         head(root)
     });
     println!("cargo:rustc-env=ANNULUS_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
+}
+
+/// The commit that `cargo package` has recorded in the directory `package`.
+pub(crate) fn packaged(package: &Path) -> Option<String> {
+    let json = std::fs::read_to_string(package.join(".cargo_vcs_info.json")).ok()?;
+    let hash = json.split('"').skip_while(|word| *word != "sha1").nth(2)?;
+    hash.get(..7).map(str::to_owned)
 }
 
 /// The commit that is checked out at `root`.

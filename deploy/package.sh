@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packs compiled binaries into the release artifacts and the image's build context. `cargo xtask dist` runs this script
-# in the repository root, after it has put the wheel into OUT and the dependencies' licences into BINARIES.
+# in the repository root, after it has put the client's wheel into OUT and the dependencies' licences into BINARIES.
 set -euo pipefail
 if (($# != 6)); then
     echo "usage: $0 VERSION TARGET BINARIES CA_BUNDLE OUT IMAGE" >&2
@@ -61,6 +61,16 @@ sed -e "s/@VERSION@/$version-1/" -e "s/@ARCHITECTURE@/$architecture/" -e "s/@SIZ
 chmod -R u=rwX,go=rX,a-s "$deb"
 # Ubuntu's default compression is zstd, which Debian 11 cannot read.
 dpkg-deb --root-owner-group -Zxz --build "$deb" "$out/annulus_$version-1_$architecture.deb" >/dev/null
+
+# The wheel with the programs. They are static, so it suits every Linux.
+wheel=$stage/wheel
+info=$wheel/annulus_bin-$version.dist-info
+machine=${target%%-*}
+install -D -t "$wheel/annulus_bin-$version.data/scripts" "$binaries"/{annulus,kvctl}
+install -D -m 644 -t "$info/licenses" LICENSE "$binaries/THIRD-PARTY-NOTICES"
+sed "s/@VERSION@/$version/" deploy/wheel/METADATA >"$info/METADATA"
+sed "s/@MACHINE@/$machine/" deploy/wheel/WHEEL >"$info/WHEEL"
+target/python/bin/python -m wheel pack --dest-dir "$out" "$wheel" >/dev/null
 
 # The chart, under the name that `helm package` would give it.
 pack deploy/helm annulus "annulus-$version.tgz"

@@ -8,9 +8,9 @@
 //!   It has no code, so the rules on who may use a crate do not apply to it.
 //!
 //! Three more rules protect programs that link our libraries, which inherit our features but not our lock file: only
-//! [`BINARIES`] set a static log level, [`H2_USERS`] require a recent h2, and the client omits the certificate issuer.
+//! [`BINARIES`] set a static log level, [`H2_USERS`] require a recent h2, and the client omits [`NOT_IN_CLIENT`].
 //!
-//! The checks are pure functions of cargo's metadata and the text of the root manifest.
+//! The checks are pure functions of cargo's output and the text of the root manifest.
 
 use std::collections::BTreeSet;
 
@@ -205,6 +205,9 @@ const BINARIES: &[&str] = &["annulus", "annulus-sim", UNIFIER];
 const H2_USERS: &[&str] = &["annulus-client", "annulus-node"];
 const MIN_H2: [u64; 3] = [0, 4, 21];
 
+/// What the client's users must not have to compile, as `cargo tree` prints it.
+const NOT_IN_CLIENT: &[&str] = &["axum ", "rcgen ", "tonic feature \"server\""];
+
 #[derive(Debug, Deserialize)]
 struct Metadata {
     packages: Vec<Package>,
@@ -225,8 +228,6 @@ struct Dependency {
     /// Includes the features inherited from the workspace.
     #[serde(default)]
     features: Vec<String>,
-    #[serde(default)]
-    uses_default_features: bool,
     #[serde(default)]
     optional: bool,
     /// The platforms that the dependency is limited to.
@@ -251,7 +252,9 @@ pub fn run() -> anyhow::Result<()> {
         found.extend(not_unified(&metadata));
         found.extend(metadata.packages.iter().filter_map(static_log_level));
         found.extend(metadata.packages.iter().filter_map(missing_h2_minimum));
-        found.extend(metadata.packages.iter().filter_map(issuer_in_client));
+        let tree = ["tree", "--package=annulus-client", "--all-features", "--prefix=none"];
+        let tree = step::output(step::cargo(&root, &tree).arg("--edges=no-dev,features"))?;
+        found.extend(unwanted_in_client(&tree));
         step::report(&found)
     })
 }
@@ -347,14 +350,10 @@ fn missing_h2_minimum(package: &Package) -> Option<String> {
         .then(|| format!("{from}: must depend on h2 {major}.{minor}.{patch} or newer"))
 }
 
-/// Reports a client library that would make its users compile the certificate issuer.
-fn issuer_in_client(package: &Package) -> Option<String> {
-    let enables_issuer = package.dependencies.iter().any(|to| {
-        let has_features = to.uses_default_features || !to.features.is_empty();
-        to.name == "annulus-tls" && to.kind.is_none() && has_features
-    });
-    (package.name == "annulus-client" && enables_issuer)
-        .then(|| "annulus-client: must depend on annulus-tls without its features".to_owned())
+/// Reports each of [`NOT_IN_CLIENT`] in the client's dependency tree.
+fn unwanted_in_client(tree: &str) -> Vec<String> {
+    let found = NOT_IN_CLIENT.iter().filter(|it| tree.lines().any(|line| line.starts_with(*it)));
+    found.map(|it| format!("annulus-client: must build without {}", it.trim())).collect()
 }
 
 /// Whether `name` is the crate `family` or starts with `family-`.
@@ -439,12 +438,18 @@ mod tests {
     }
 
     #[test]
-    fn client_must_not_enable_the_certificate_issuer() {
-        let mut metadata = with_edge("annulus-client", "annulus-tls", NORMAL, "*");
-        let client = metadata.packages.iter_mut().find(|it| it.name == "annulus-client").unwrap();
-        assert_eq!(issuer_in_client(client), None);
-        client.dependencies[0].uses_default_features = true;
-        assert!(issuer_in_client(client).is_some());
+    fn client_must_not_contain_a_server_or_the_certificate_issuer() {
+        assert!(
+            unwanted_in_client(
+                "tonic feature \"channel\"
+tonic v0.14.11"
+            )
+            .is_empty()
+        );
+        let tree = "axum v0.8.4
+rcgen v0.14.0
+tonic feature \"server\" (*)";
+        assert_eq!(unwanted_in_client(tree).len(), 3);
     }
 
     #[test]

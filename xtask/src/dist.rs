@@ -1,7 +1,8 @@
 //! `cargo xtask dist`: builds the release artifacts and the build context for the container image.
 //!
-//! This module checks the prerequisites and compiles; `deploy/package.sh` packs the results. The checks and the wheel
-//! come first, so that they cannot fail after the long build. The output directory exists only after a complete run.
+//! This module checks the prerequisites and compiles; `deploy/package.sh` packs the results. The checks and the
+//! client's wheel come first, so that they cannot fail after the long build. The output directory exists only after a
+//! complete run.
 //!
 //! The binaries have no runtime dependencies, not even libc. The build passes an explicit `--target`, because proc
 //! macros cannot be linked statically. Setting `RUSTFLAGS` overrides the flags in `.cargo/config.toml`, so they are

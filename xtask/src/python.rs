@@ -124,7 +124,8 @@ impl Python {
         }
         std::fs::create_dir_all(&tree)?;
         let output = format!("--output={RELEASED_DIRECTORY}/source.tar");
-        let archive = ["archive", &output, "--", commit, "client/python", "proto", REQUIREMENTS];
+        let paths = ["LICENSE", "client/python", "proto", REQUIREMENTS];
+        let archive = [&["archive", &output, "--", commit][..], &paths].concat();
         step::output(Command::new("git").args(archive).current_dir(&root)).with_context(|| {
             format!(
                 "cannot read the commit {commit}; a shallow clone needs `git fetch --unshallow`"

@@ -55,6 +55,17 @@ fn build_script_follows_head_and_ignores_an_enclosing_repository() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the build script reads a real file")]
+fn build_script_reads_the_commit_of_a_packaged_crate() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(script::packaged(dir.path()), None);
+    let info =
+        json!({"git": {"sha1": "0123456789abcdef", "dirty": true}, "path_in_vcs": "annulus"});
+    std::fs::write(dir.path().join(".cargo_vcs_info.json"), format!("{info:#}")).unwrap();
+    assert_eq!(script::packaged(dir.path()).as_deref(), Some("0123456"));
+}
+
+#[test]
 fn binaries_print_version_and_commit() {
     let kvctl = env!("CARGO_BIN_EXE_kvctl");
     for (program, line, expected) in [

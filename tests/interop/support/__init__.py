@@ -6,7 +6,7 @@ everything that it starts, so a failure leaves no process behind.
 - `script` reads the command line, runs the parts of a script, and prints the logs of a failure.
 - `waiting`, `network` and `processes` wait for conditions, reserve ports, and run programs.
 - `nodes` composes `annulus start` and `annulus dev`.
-- `clients` installs the Python client and generates gRPC stubs.
+- `clients` installs the Python client and generates gRPC stubs, and `manual` reads the manual's examples.
 - `cluster`, `backup_log`, `placement`, `balancer` and `web` have the setups that several scripts use.
 """
 

@@ -121,6 +121,7 @@ const TABLE: &[Check<&str>] = &[
     // The chart's default size would exceed the time limit.
     check("interop-large_data-survive", "PYTHON tests/interop/large_data.py NEW survive --memory-mib=64"),
     check("interop-otel", "PYTHON tests/interop/otel.py BUILT/annulus").after(Build::Artifacts),
+    check("interop-packages", "PYTHON tests/interop/packages.py target/artifacts").after(Build::Artifacts),
     check("interop-prometheus", "PYTHON tests/interop/prometheus.py NEW").with("haproxy prometheus promtool"),
     check("interop-redis_gateway", "PYTHON tests/interop/redis_gateway.py NEW")
         .with("node npm valkey-benchmark valkey-cli valkey-server"),
@@ -150,6 +151,7 @@ const TABLE: &[Check<&str>] = &[
     check("moves-leaving", "HARNESS moves --keys 1000 --clients 4 --lanes 2 --kills leaving --times 7"),
     check("moves-manager", "HARNESS moves --keys 1000 --clients 4 --lanes 2 --kills manager-leader --times 7"),
     check("once", "HARNESS once --increments 1000"),
+    check("package-crates", "cargo package-crates --locked --allow-dirty").after(Build::Own),
     check("power", "HARNESS power --kills 30 --cuts 15 --program DYNAMIC").with("cc"),
     check("python-oldest", "cargo xtask python oldest --program NEW"),
     check("python-released", "cargo xtask python released COMMIT --program NEW").with("git"),
