@@ -1,7 +1,8 @@
 //! Finds the commit that is being built, and passes it to the compiler as `ANNULUS_BUILD_COMMIT`.
 //!
 //! Only this package knows the commit and hands it down at run time, so a new commit recompiles no other package.
-//! `ANNULUS_COMMIT` overrides it. A packaged crate has it in a file. Without git or a checkout, it is `unknown`.
+//! `ANNULUS_COMMIT` overrides it. A packaged crate records the commit in `.cargo_vcs_info.json`. With neither that file
+//! nor a checkout, the commit is `unknown`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -36,7 +36,7 @@ jobs:
           cargo build --locked --release --package annulus
       # The check of the Helm chart needs root. The step's timeout leaves time to upload the logs.
       - name: Run all checks
-        timeout-minutes: 300
+        timeout-minutes: 330
         run: |
           sudo git config --system --add safe.directory '*'
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" \

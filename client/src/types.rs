@@ -1,7 +1,7 @@
 //! The other types in this crate's signatures, so that a program can name them without further dependencies.
 //!
 //! The messages in [`v1`] grow with the protocol. Create them with `..Default::default()`, and match them with `..` and
-//! a wildcard arm.
+//! a wildcard arm. Its services, and the messages that no signature reaches, are internal and can change in any release.
 //!
 //! ```
 //! use annulus_client::types::futures_util::{StreamExt as _, stream::BoxStream};
@@ -29,7 +29,7 @@ pub use annulus_types::{
 };
 pub use {bytes, futures_util, prost};
 
-/// What [`Builder::env`](crate::Builder::env) and [`Builder::network`](crate::Builder::network) replace.
+/// The types of [`Builder::env`](crate::Builder::env) and [`Builder::network`](crate::Builder::network).
 pub mod runtime {
     pub use annulus_runtime::{
         Blocking, BootTime, ByteStream, Clock, Disk, DiskFile, DiskLock, Env, Listener, Network,

@@ -76,12 +76,15 @@ def check_wheels(artifacts: Path, cleanup: ExitStack) -> None:
     print(f"ok: the wheels run the demo, and the guide's tests in each of {WORKERS} workers")
 
     Path("test_hanging.py").write_text(HANGING_TEST)
-    runner = start_group([*PYTEST, "test_hanging.py"], cleanup)
-    wait_until("every worker has a cluster", lambda: len(list(Path().glob("started-*"))) == WORKERS)
-    assert len(installed_processes()) == 2 * WORKERS
-    os.killpg(runner.pid, signal.SIGKILL)
-    assert_nothing_runs()
-    assert list(Path("tmp").glob("annulus*")) == []
+    for send_signal in [os.kill, os.killpg]:
+        runner = start_group([*PYTEST, "test_hanging.py"], cleanup)
+        wait_until("every worker has a cluster", lambda: len(list(Path().glob("started-*"))) == WORKERS)
+        assert len(installed_processes()) == 2 * WORKERS
+        send_signal(runner.pid, signal.SIGKILL)
+        assert_nothing_runs()
+        assert list(Path("tmp").glob("annulus*")) == []
+        for mark in Path().glob("started-*"):
+            mark.unlink()
     print("ok: a killed test runner leaves no process and no data")
 
 

@@ -205,7 +205,7 @@ const BINARIES: &[&str] = &["annulus", "annulus-sim", UNIFIER];
 const H2_USERS: &[&str] = &["annulus-client", "annulus-node"];
 const MIN_H2: [u64; 3] = [0, 4, 21];
 
-/// What the client's users must not have to compile, as `cargo tree` prints it.
+/// Dependencies that the client must not have, as `cargo tree` prints them.
 const NOT_IN_CLIENT: &[&str] = &["axum ", "rcgen ", "tonic feature \"server\""];
 
 #[derive(Debug, Deserialize)]
@@ -352,8 +352,13 @@ fn missing_h2_minimum(package: &Package) -> Option<String> {
 
 /// Reports each of [`NOT_IN_CLIENT`] in the client's dependency tree.
 fn unwanted_in_client(tree: &str) -> Vec<String> {
-    let found = NOT_IN_CLIENT.iter().filter(|it| tree.lines().any(|line| line.starts_with(*it)));
-    found.map(|it| format!("annulus-client: must build without {}", it.trim())).collect()
+    let mut found = Vec::new();
+    for name in NOT_IN_CLIENT {
+        if tree.lines().any(|line| line.starts_with(name)) {
+            found.push(format!("annulus-client: must build without {}", name.trim()));
+        }
+    }
+    found
 }
 
 /// Whether `name` is the crate `family` or starts with `family-`.
@@ -439,16 +444,8 @@ mod tests {
 
     #[test]
     fn client_must_not_contain_a_server_or_the_certificate_issuer() {
-        assert!(
-            unwanted_in_client(
-                "tonic feature \"channel\"
-tonic v0.14.11"
-            )
-            .is_empty()
-        );
-        let tree = "axum v0.8.4
-rcgen v0.14.0
-tonic feature \"server\" (*)";
+        assert!(unwanted_in_client("tonic feature \"channel\"\ntonic v0.14.11").is_empty());
+        let tree = "axum v0.8.4\nrcgen v0.14.0\ntonic feature \"server\" (*)";
         assert_eq!(unwanted_in_client(tree).len(), 3);
     }
 

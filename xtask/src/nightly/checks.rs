@@ -20,6 +20,8 @@ pub enum Build {
     Artifacts,
     /// The arguments of a cargo command.
     Cargo(&'static str),
+    /// Every publishable crate, built from its package.
+    Crates,
     Fuzz,
     InstallFromGit,
     InstallFromPath,
@@ -105,6 +107,7 @@ const TABLE: &[Check<&str>] = &[
     check("growth-24", "HARNESS growth --steps 3,24,3 --clients 4 --merge-after 2s"),
     check("growth-merges", "HARNESS growth --steps 3,10,3 --merge-after 2s"),
     check("http", "HARNESS run --via http --workload all --seconds 60 --think-ms 20 --nemesis kill,partition"),
+    check("install-crates", "BUILT/debug/annulus demo").after(Build::Crates),
     check("install-git", "BUILT/bin/annulus demo").after(Build::InstallFromGit),
     check("install-path", "BUILT/bin/annulus demo").after(Build::InstallFromPath),
     check("interop-ageing", "PYTHON tests/interop/ageing.py NEW steady downgrade --old OLD"),
@@ -151,7 +154,6 @@ const TABLE: &[Check<&str>] = &[
     check("moves-leaving", "HARNESS moves --keys 1000 --clients 4 --lanes 2 --kills leaving --times 7"),
     check("moves-manager", "HARNESS moves --keys 1000 --clients 4 --lanes 2 --kills manager-leader --times 7"),
     check("once", "HARNESS once --increments 1000"),
-    check("package-crates", "cargo package-crates --locked --allow-dirty").after(Build::Own),
     check("power", "HARNESS power --kills 30 --cuts 15 --program DYNAMIC").with("cc"),
     check("python-oldest", "cargo xtask python oldest --program NEW"),
     check("python-released", "cargo xtask python released COMMIT --program NEW").with("git"),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -137,6 +138,7 @@ impl Programs {
 fn build(root: &Path, kind: Build) -> Result<PathBuf> {
     match kind {
         Build::Artifacts => return dist::build("release"),
+        Build::Crates => return package_crates(root),
         Build::InstallFromGit => {
             let url = format!("file://{}", root.display());
             return install(root, "target/install-git", &["--git", &url, "annulus"]);
@@ -149,6 +151,19 @@ fn build(root: &Path, kind: Build) -> Result<PathBuf> {
         Build::Own => {}
     }
     Ok(step::target(root))
+}
+
+/// Cargo caches unpacked crates by their directory and version, so each build needs a directory of its own.
+fn package_crates(root: &Path) -> Result<PathBuf> {
+    let parent = root.join("target/crates");
+    if parent.exists() {
+        std::fs::remove_dir_all(&parent)?;
+    }
+    let target = parent.join(UNIX_EPOCH.elapsed()?.as_secs().to_string());
+    let option = format!("--target-dir={}", target.display());
+    let args = ["package-crates", "--locked", "--allow-dirty", &option];
+    step::run_cargo(root, &args, &[("CARGO_PROFILE_DEV_DEBUG", "false")])?;
+    Ok(target)
 }
 
 /// Installs the programs, and shares the target directory with the other builds.
