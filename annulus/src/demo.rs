@@ -95,7 +95,8 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     let disk = Arc::clone(&env.disk);
     let picking = tokio::task::spawn_blocking(move || files::pick(disk.as_ref(), from));
     let picked = picking.await.context("cannot select the files to import")??;
-    let dir = tempfile::Builder::new().prefix("annulus-demo-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("annulus-demo-").tempdir();
+    let dir = dir.context("cannot create a temporary directory; set TMPDIR")?;
     env.disk.create_private_dir(dir.path())?;
     let variables = Variables::new();
     report_ignored(&variables, "the demo chooses all settings of its nodes");

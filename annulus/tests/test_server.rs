@@ -49,6 +49,15 @@ async fn test_clusters_run_side_by_side_and_restart_a_node() {
 }
 
 #[tokio::test]
+async fn missing_temporary_directory_is_reported_with_a_remedy() {
+    for name in ["dev", "demo"] {
+        let mut command = Command::new(program());
+        let output = command.arg(name).env("TMPDIR", "/no/such").output().await.unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("set TMPDIR"), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn nodes_end_with_a_supervisor_that_is_killed() {
     let dir = WorkDir::new("test-server").unwrap();
     let dev = |line: &str| {

@@ -124,8 +124,7 @@ impl Python {
         }
         std::fs::create_dir_all(&tree)?;
         let output = format!("--output={RELEASED_DIRECTORY}/source.tar");
-        let paths = ["LICENSE", "client/python", "proto", REQUIREMENTS];
-        let archive = [&["archive", &output, "--", commit][..], &paths].concat();
+        let archive = ["archive", &output, "--", commit, "client/python", "proto", REQUIREMENTS];
         step::output(Command::new("git").args(archive).current_dir(&root)).with_context(|| {
             format!(
                 "cannot read the commit {commit}; a shallow clone needs `git fetch --unshallow`"

@@ -81,7 +81,9 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
     let (chosen, temporary) = match dir {
         Some(dir) => (dir, None),
         None => {
-            let temporary = tempfile::Builder::new().prefix("annulus-dev-").tempdir()?;
+            let temporary = tempfile::Builder::new().prefix("annulus-dev-").tempdir();
+            let temporary = temporary
+                .context("cannot create a temporary directory; pass --dir, or set TMPDIR")?;
             (temporary.path().to_owned(), Some(temporary))
         }
     };

@@ -2,10 +2,12 @@
 
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,10 +29,14 @@ def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
     assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout
 
 
-def test_nothing_is_left_of_a_killed_runner() -> None:
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_nothing_is_left_of_a_killed_runner_that_has_forked(kill: Callable[[int, int], None]) -> None:
     source = """if True:
-        import annulus.testing
+        import os, annulus.testing
         with annulus.testing.cluster(args=["--shards=4"]) as cluster:
+            if os.fork() == 0:
+                os.read(0, 1)
+                os._exit(0)
             print(cluster.endpoints[0], cluster.directory, flush=True)
             input()
     """
@@ -39,10 +45,30 @@ def test_nothing_is_left_of_a_killed_runner() -> None:
         assert runner.stdout
         endpoint, directory = runner.stdout.readline().decode().split()
         assert Path(directory).exists()
-        os.killpg(runner.pid, signal.SIGKILL)
-    wait_until(lambda: not Path(directory).exists())
+        kill(runner.pid, signal.SIGKILL)
+        wait_until(lambda: not Path(directory).exists())
     with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", int(endpoint.split(":")[1]))):
         pytest.fail("the node is still running")
+
+
+def test_a_test_cluster_is_not_reached_through_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("grpc_proxy", f"http://127.0.0.1:{refusing.getsockname()[1]}")
+        monkeypatch.setenv("no_grpc_proxy", "other.example")
+        with testing.cluster(args=["--shards=4"]) as cluster, cluster.connect(timeout=PATIENCE) as client:
+            assert client.incr("a") == 1
+
+
+@pytest.mark.parametrize("option", ["target", "user"])
+def test_the_program_is_found_where_pip_installs_it(option: str, tmp_path: Path) -> None:
+    shutil.copytree(Path(testing.__file__).parent, tmp_path / "target/annulus")
+    program = tmp_path / option / "bin/annulus"
+    program.parent.mkdir(parents=True)
+    program.touch(0o755)
+    env = {"PATH": "", "PYTHONPATH": str(tmp_path / "target"), "PYTHONUSERBASE": str(tmp_path / "user")}
+    source = "import annulus.testing; print(annulus.testing._find_program())"
+    assert subprocess.check_output([sys.executable, "-c", source], env=env, text=True) == f"{program}\n"
 
 
 def test_a_failure_has_the_messages_of_the_program(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,8 @@ File = str | os.PathLike[str]
 Options = list[tuple[str, int]]
 
 BOM = "\ufeff"
+TEST_ENDPOINTS: set[str] = set()
+"""The nodes that `annulus.testing` has started. gRPC would reach even loopback through `http_proxy`."""
 
 
 def _pem(name: str, file: File | None, label: str) -> bytes | None:
@@ -71,6 +73,8 @@ class Channel:
         self.runtime, self._tls, self._options, self._address = runtime, tls, options, address
         self._files = tls.load() if tls else None
         target = f"dns:///{address}"
+        if address in TEST_ENDPOINTS:
+            options = [*options, ("grpc.enable_http_proxy", 0)]
         secure = grpc.ssl_channel_credentials(*self._files) if self._files else None
         self._inner: Any = runtime.open(
             lambda it: it.secure_channel(target, secure, options) if secure else it.insecure_channel(target, options)

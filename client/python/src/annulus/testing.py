@@ -18,11 +18,16 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
+from weakref import WeakSet
 
 from ._blocking import Client, connect
+from ._channel import TEST_ENDPOINTS
 
 __all__ = ["Cluster", "cluster"]
+
+_LIFELINES: WeakSet[IO[bytes]] = WeakSet()
+"""The standard input of each `annulus dev`, which stops once no process holds it open."""
 
 
 class Cluster:
@@ -36,6 +41,7 @@ class Cluster:
         self.http: list[str] = ready["http"]
         """The URL of each node's HTTP port."""
         self._env = env
+        TEST_ENDPOINTS.update(self.endpoints)
 
     def connect(self, **options: Any) -> Client:
         """Connects a new client, with the options of `annulus.connect`."""
@@ -61,7 +67,7 @@ def cluster(nodes: int = 1, *, args: Sequence[str] = (), env: Mapping[str, str] 
     """Runs a cluster on free loopback ports, in a temporary directory. It accepts writes when the block begins.
 
     The nodes stop and their data is removed when the block ends, and also if this process is killed. The program is
-    ANNULUS_BIN, or else `annulus` in the virtual environment or on the path. `args` are further arguments of
+    ANNULUS_BIN, or else `annulus` where pip installs it or on the path. `args` are further arguments of
     `annulus dev`, and `env` replaces its environment.
     """
     program = _find_program()
@@ -73,20 +79,24 @@ def cluster(nodes: int = 1, *, args: Sequence[str] = (), env: Mapping[str, str] 
         subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True) as process,
     ):
         try:
-            assert process.stdout is not None
+            assert process.stdin is not None and process.stdout is not None
+            _LIFELINES.add(process.stdin)
             if not (line := process.stdout.readline()):
                 process.wait()
                 log.seek(0)
                 raise _failure(log.read())
             yield Cluster(program, json.loads(line), env)
         finally:
-            # A forked child may still hold the pipe.
+            # A child that C code has forked may still hold the pipe.
             process.terminate()
 
 
 def _find_program() -> str:
     name = os.environ.get("ANNULUS_BIN")
-    found = shutil.which(name or "annulus", path=os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path()]))
+    of_pip_target = str(Path(__file__).parents[1] / "bin")
+    of_pip_user = sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
+    directories = [of_pip_target, sysconfig.get_path("scripts"), *os.get_exec_path(), of_pip_user]
+    found = shutil.which(name or "annulus", path=os.pathsep.join(directories))
     if found is None:
         raise FileNotFoundError(f"cannot find the program {name or 'annulus'}; install it, or set ANNULUS_BIN")
     return os.path.abspath(found)
@@ -95,6 +105,14 @@ def _find_program() -> str:
 def _failure(messages: bytes) -> RuntimeError:
     return RuntimeError(f"`annulus dev` failed:\n{messages.decode(errors='replace').strip()}")
 
+
+def _close_lifelines() -> None:
+    """Keeps a forked child from holding its parent's clusters open."""
+    for pipe in _LIFELINES:
+        pipe.close()
+
+
+os.register_at_fork(after_in_child=_close_lifelines)
 
 if "pytest" in sys.modules:
     import pytest
