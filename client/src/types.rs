@@ -1,7 +1,7 @@
 //! The other types in this crate's signatures, so that a program can name them without further dependencies.
 //!
 //! The messages in [`v1`] grow with the protocol. Create them with `..Default::default()`, and match them with `..` and
-//! a wildcard arm. Its services, and the messages that no signature reaches, are internal and can change in any release.
+//! a wildcard arm. The gRPC services in `v1`, and the messages that this crate's API does not use, are internal.
 //!
 //! ```
 //! use annulus_client::types::futures_util::{StreamExt as _, stream::BoxStream};

@@ -165,7 +165,7 @@ pub fn log_tail(disk: &dyn Disk, path: &Path) -> String {
         Ok(data)
     };
     match read() {
-        Ok(data) if data.is_empty() => "(the log is empty; check that its disk is not full)".into(),
+        Ok(data) if data.is_empty() => "(the process wrote nothing, or the disk is full)".into(),
         Ok(data) => {
             let text = String::from_utf8_lossy(&data);
             let lines: Vec<&str> = text.lines().collect();
@@ -254,7 +254,7 @@ mod tests {
         assert!(log_tail(env.disk.as_ref(), &path).starts_with("(no log"));
         let text: String = (0..2000).map(|n| format!("line {n}\n")).collect();
         let file = env.disk.open(&path, Open::CreateNew).unwrap();
-        assert!(log_tail(env.disk.as_ref(), &path).contains("disk is not full"));
+        assert!(log_tail(env.disk.as_ref(), &path).contains("wrote nothing"));
         file.write_all_at(text.as_bytes(), 0).unwrap();
         let tail = log_tail(env.disk.as_ref(), &path);
         assert_eq!(tail.lines().count(), TAIL_LINES);

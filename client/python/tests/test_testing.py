@@ -51,6 +51,21 @@ def test_nothing_is_left_of_a_killed_runner_that_has_forked(kill: Callable[[int,
         pytest.fail("the node is still running")
 
 
+def test_a_forked_child_that_leaves_the_block_does_not_stop_the_cluster() -> None:
+    source = """if True:
+        import gevent.monkey
+        gevent.monkey.patch_all()
+        import os, sys, annulus.testing
+        with annulus.testing.cluster(args=["--shards=4"]) as cluster:
+            if (child := os.fork()) == 0:
+                sys.exit()
+            os.waitpid(child, 0)
+            cluster.kill(1)
+            cluster.restart(1)
+    """
+    subprocess.run([sys.executable, "-c", source], check=True, timeout=PATIENCE)
+
+
 def test_a_test_cluster_is_not_reached_through_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))

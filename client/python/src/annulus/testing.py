@@ -41,7 +41,6 @@ class Cluster:
         self.http: list[str] = ready["http"]
         """The URL of each node's HTTP port."""
         self._env = env
-        TEST_ENDPOINTS.update(self.endpoints)
 
     def connect(self, **options: Any) -> Client:
         """Connects a new client, with the options of `annulus.connect`."""
@@ -67,17 +66,20 @@ def cluster(nodes: int = 1, *, args: Sequence[str] = (), env: Mapping[str, str] 
     """Runs a cluster on free loopback ports, in a temporary directory. It accepts writes when the block begins.
 
     The nodes stop and their data is removed when the block ends, and also if this process is killed. The program is
-    ANNULUS_BIN, or else `annulus` where pip installs it or on the path. `args` are further arguments of
-    `annulus dev`, and `env` replaces its environment.
+    ANNULUS_BIN, or else the first `annulus` beside this package, on the path, or from `pip install --user`. `args` are
+    further arguments of `annulus dev`, and `env` replaces its environment.
     """
     program = _find_program()
     command = [program, "dev", "--port-base=0", "--output=json", "--until-eof", f"--nodes={nodes}", *args]
     pipe = subprocess.PIPE
-    with (
-        tempfile.TemporaryFile() as log,
-        # In its own session, it can clean up after the test runner's process group was killed.
-        subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True) as process,
-    ):
+    owner = os.getpid()
+    with tempfile.TemporaryFile() as log:
+        # In its own session, it can clean up after the test runner's process group was killed. A buffered pipe has a
+        # lock, which could hang a forked child.
+        process = subprocess.Popen(
+            command, bufsize=0, env=env, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True
+        )
+        endpoints: list[str] = []
         try:
             assert process.stdin is not None and process.stdout is not None
             _LIFELINES.add(process.stdin)
@@ -85,17 +87,23 @@ def cluster(nodes: int = 1, *, args: Sequence[str] = (), env: Mapping[str, str] 
                 process.wait()
                 log.seek(0)
                 raise _failure(log.read())
-            yield Cluster(program, json.loads(line), env)
+            started = Cluster(program, json.loads(line), env)
+            endpoints += started.endpoints
+            TEST_ENDPOINTS.update(endpoints)
+            yield started
         finally:
-            # A child that C code has forked may still hold the pipe.
-            process.terminate()
+            TEST_ENDPOINTS.difference_update(endpoints)
+            if os.getpid() == owner:
+                # Closing the pipe is not enough, because a child that C code has forked may still hold it.
+                with process:
+                    process.terminate()
 
 
 def _find_program() -> str:
     name = os.environ.get("ANNULUS_BIN")
-    of_pip_target = str(Path(__file__).parents[1] / "bin")
-    of_pip_user = sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
-    directories = [of_pip_target, sysconfig.get_path("scripts"), *os.get_exec_path(), of_pip_user]
+    target_scripts = str(Path(__file__).parents[1] / "bin")
+    user_scripts = sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))
+    directories = [target_scripts, sysconfig.get_path("scripts"), *os.get_exec_path(), user_scripts]
     found = shutil.which(name or "annulus", path=os.pathsep.join(directories))
     if found is None:
         raise FileNotFoundError(f"cannot find the program {name or 'annulus'}; install it, or set ANNULUS_BIN")
