@@ -11,8 +11,8 @@ permissions:
 env:
   # The same as in ci.yml.
   RUSTUP_TOOLCHAIN: 1.95.0
-  # Release 0.1.6. The scenarios upgrade from it, and its Python tests run against the new server.
-  PREVIOUS_RELEASE: "6659041"
+  # Release 0.1.7. The scenarios upgrade from it, and its Python tests run against the new server.
+  PREVIOUS_RELEASE: "38c456a"
 
 jobs:
   nightly:
