@@ -63,6 +63,8 @@ class Proxy(grpc.GenericRpcHandler):
         self.addresses: list[str] = []
         """Replace the nodes' addresses in the routing table."""
         self.calls: list[str] = []
+        self.peers: dict[str, str] = {}
+        """The caller's address and port in the last call of each unary method."""
         self.watches: list[pb.WatchRequest] = []
         self.streams: list[Any] = []
         self.watched_bytes = 0
@@ -92,6 +94,7 @@ class Proxy(grpc.GenericRpcHandler):
                     return table.SerializeToString()
                 return reply
 
+            self.peers[name] = context.peer()
             try:
                 return self.rules.get(name, lambda it: it())(forward)
             except ConnectionError:

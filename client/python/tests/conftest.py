@@ -34,8 +34,8 @@ def few_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call gives up at the proxy's third reset, as if its time were up. A short timeout would fail on a busy host."""
     again = Retry.again
 
-    async def limited(retry: Retry, error: Exception) -> bool:
-        return (retry._failures < 2 or RESET not in str(error)) and await again(retry, error)
+    async def limited(retry: Retry, error: Exception, **options: bool) -> bool:
+        return (retry._failures < 2 or RESET not in str(error)) and await again(retry, error, **options)
 
     monkeypatch.setattr(Retry, "again", limited)
 

@@ -16,6 +16,7 @@ from annulus._router import Router
 from annulus._types import token_of
 from annulus.aio import Client
 from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_reply, lose_request, proxy_to, start, wait_until
+from test_overload import overloaded
 
 import annulus
 from annulus import _pb as pb
@@ -53,6 +54,25 @@ async def routed(proxy: Proxy) -> AsyncIterator[Client]:
     async with annulus.aio.connect(proxy.endpoint, timeout=PATIENCE) as client:
         await until_direct(client, proxy)
         yield client
+
+
+def test_an_overloaded_leader_gets_the_retry_directly_and_in_its_own_time(proxy: Proxy, nodes: list[Proxy]) -> None:
+    def refuse(retry_after_ms: int) -> None:
+        reply = pb.PipelineReply(answers=[pb.PipelineAnswer(id=0, error=overloaded(retry_after_ms))])
+        nodes[0].rules["Pipeline"] = first(lambda _: reply.SerializeToString())
+
+    async def main() -> None:
+        async with routed(proxy) as client:
+            refuse(300)
+            began = time.monotonic()
+            await client.put(KEYS[0], KEYS[0])
+            assert time.monotonic() - began >= 0.3
+            refuse(1_000 * PATIENCE)
+            with pytest.raises(annulus.Overloaded, match="write_queue"):
+                await client.put(KEYS[0], KEYS[0])
+            assert "Put" not in proxy.calls
+
+    asyncio.run(main())
 
 
 def test_concurrent_calls_share_a_pipeline_per_leader(proxy: Proxy, nodes: list[Proxy]) -> None:

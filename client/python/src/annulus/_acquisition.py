@@ -17,6 +17,7 @@ from ._errors import (
     PreconditionFailed,
     Unavailable,
     invalid,
+    is_overload,
 )
 from ._keys import Keys, _range
 from ._lease import Lease
@@ -53,11 +54,14 @@ class Acquisition:
                     await lease._close()
                     raise
             except (Unavailable, OutcomeUnknown, LeaseEnded, Compacted, HistoryLost) as error:
+                pause = max(error.retry_after, _RETRY_DELAY_S)
+                if is_overload(error) and (not has_started or now() + pause >= self._deadline):
+                    raise
                 if not has_started or now() >= self._deadline:
                     raise Unavailable(f"failed to acquire the lock {self._key!r}: {error}") from None
                 if isinstance(error, Unavailable | OutcomeUnknown):
                     self._cluster.warn_retrying(f"the waiter for the lock {self._key!r}", error)
-            await self._cluster.closed.wait(_RETRY_DELAY_S)
+            await self._cluster.closed.wait(min(pause, max(self._deadline - now(), 0)))
 
     async def _attempt(self, lease: Lease) -> int:
         waiters = [it async for it in self._keys.scan(self._tickets, limit=1)]

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from . import _pb as pb
 from ._channel import BOM, Channel, File, Tls
 from ._discovery import Discovery
-from ._endpoints import OPTIONS, Endpoint, Endpoints
+from ._endpoints import OPTIONS, Endpoint, Endpoints, Use
 from ._errors import (
     Closed,
     Error,
@@ -40,6 +40,7 @@ from ._errors import (
     WrongCluster,
     from_rpc,
     invalid,
+    is_overload,
     needs_upgrade,
 )
 from ._explain import BLOCK, Block
@@ -52,6 +53,7 @@ Reply = TypeVar("Reply", bound=Message)
 Token = str | Callable[[], str]
 
 _MAX_TOKEN_BYTES = 32 << 10
+_MAX_RENEWAL_PAUSE_S = 0.1
 _PROBE_INTERVAL_S = 4.0
 _WARNING_INTERVAL_S = 60.0
 _WEAK_READS = {pb.CONSISTENCY_SESSION, pb.CONSISTENCY_BOUNDED, pb.CONSISTENCY_ANY}
@@ -243,13 +245,11 @@ class Cluster:
             endpoint.cut_off = now(), result
         return result
 
-    def prepare(
-        self, endpoint: Endpoint, request: Any, user: object, *, is_watch: bool = False
-    ) -> tuple[Channel, Metadata]:
+    def prepare(self, endpoint: Endpoint, request: Any, user: object, use: Use) -> tuple[Channel, Metadata]:
         """The channel and metadata of one attempt. The `user` must release the channel."""
         metadata = self._bearer.metadata()
         request.header.cluster_id = self.id
-        return self.endpoints.acquire(endpoint, user, is_watch), metadata
+        return self.endpoints.acquire(endpoint, user, use), metadata
 
     def failure(self, error: grpc.RpcError, endpoint: Endpoint, channel: Channel) -> Error:
         """The error of an attempt on `channel`. It is transient if a spare or renewed TLS files may help."""
@@ -287,13 +287,21 @@ class Cluster:
             router.calls.add(retry)
             node = nodes[shard]
             replica = router.address(node) if is_weak else None
-            if node and not (replica and self.endpoints.should_bypass(replica, method)):
+            while node and not (replica and self.endpoints.should_bypass(replica, method)):
                 # If the node hangs and is the endpoint under another name, there must be time for the next one.
-                limit, endpoint = retry.limit() / 2, self.endpoints.current.channels[0]
+                limit, endpoint = retry.limit() / 2, self.endpoints.current.channels[Use.CALLS]
                 result = await router.attempt(node, method, request, reply, limit, self._bearer.metadata(), endpoint)
                 if replica:
                     is_served = type(result) is reply
                     self.endpoints.stalls(method).record(replica, method, start, now(), is_served=is_served)
+                if not is_overload(result):
+                    break
+                # An endpoint would only forward the call to the same node, which costs both of them time.
+                if not await retry.again(result, fails_over=False):
+                    raise result
+                self.check_open()
+                _count_attempt(method, request)
+                start = now()
             if type(result) is not reply:
                 retry.spent = min(now() - start, retry.limit() / 2)
                 if isinstance(result, PreconditionFailed):
@@ -351,6 +359,8 @@ class Cluster:
                 # A failed condition is the stored result of the operation id, so it also covers earlier attempts.
                 if writes and is_in_doubt and not isinstance(error, PreconditionFailed):
                     raise OutcomeUnknown(str(error)) from error
+                if retry.overload and type(error) in (OutcomeUnknown, Unavailable):
+                    raise retry.overload from None
                 if isinstance(error, OutcomeUnknown):
                     raise Unavailable(str(error)) from None
                 raise
@@ -360,7 +370,7 @@ class Cluster:
     ) -> Any:
         self.check_open()
         user, start = object(), now()
-        channel, metadata = self.prepare(endpoint, request, user)
+        channel, metadata = self.prepare(endpoint, request, user, retry.use)
         answer = None
         try:
             stub = channel.stub("unary_unary", method, request, reply)
@@ -398,6 +408,9 @@ class Retry:
     """The deadline and backoff of one call."""
 
     is_observed = False
+    use = Use.CALLS
+    overload: Error | None = None
+    """The last refusal for overload. It explains the failure of the next attempt, which may have had little time."""
 
     def __init__(self, cluster: Cluster, deadline: float, attempt_limit: float) -> None:
         self.deadline = deadline
@@ -420,21 +433,26 @@ class Retry:
         limit = self._attempt_limit - (self.spent if self._failures == 1 else 0)
         return max(0.001, min(limit, self.deadline - now()))
 
-    def backoff(self, error: Error) -> float:
+    def backoff(self, error: Error, *, fails_over: bool = True) -> float:
         """Moves on to the next endpoint, and returns the delay. It grows each time that all endpoints have failed."""
-        self._cluster.fail_over(self.endpoint, error)
+        if fails_over:
+            self._cluster.fail_over(self.endpoint, error)
         self._failures += 1
         rounds, rest = divmod(self._failures, len(self._cluster.endpoints.active))
         delay = 0 if rest else min(0.01 * 2.0 ** min(rounds, 6), 0.5) * random.uniform(0.5, 1)
+        if self.use is Use.RENEWALS and is_overload(error):
+            # A pause that is meant for bulk writes could cost the lease.
+            return min(max(delay, error.retry_after), _MAX_RENEWAL_PAUSE_S)
         return max(delay, error.retry_after)
 
-    async def again(self, error: Exception) -> bool:
+    async def again(self, error: Exception, *, fails_over: bool = True) -> bool:
         """Waits for the next attempt, or returns false if there is none."""
         if not isinstance(error, Error) or not is_transient(error):
             return False
-        delay = self.backoff(error)
+        delay = self.backoff(error, fails_over=fails_over)
         # An attempt without time would only replace this error with a timeout.
         if now() + delay + min(0.05, self._attempt_limit / 10) >= self.deadline:
             return False
+        self.overload = error if is_overload(error) else None
         await self._cluster.closed.wait(delay)
         return True

@@ -4,6 +4,7 @@ gRPC cannot change the certificate of a channel. A channel that fails is therefo
 changed. Its last user closes it, and likewise the channels of a former spare.
 """
 
+import enum
 import itertools
 import math
 import os
@@ -35,11 +36,20 @@ _WATCH_OPTIONS = [*OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_
 _DISTRUST_S = 30.0
 
 
+class Use(enum.IntEnum):
+    """The index of a channel of an endpoint."""
+
+    CALLS = 0
+    WATCHES = 1
+    RENEWALS = 2
+    """On the channel for calls, a keep-alive would queue behind puts, and the node would refuse it along with them."""
+
+
 class Endpoint:
     def __init__(self, runtime: Runtime, tls: Tls | None, address: str) -> None:
         self.address = address
-        self.channels = [Channel(runtime, tls, options, address) for options in (OPTIONS, _WATCH_OPTIONS)]
-        """The channel for calls, and the one for watches."""
+        self.channels = [Channel(runtime, tls, options, address) for options in (OPTIONS, _WATCH_OPTIONS, OPTIONS)]
+        """One for each `Use`."""
         self.cut_off = -math.inf, False
         """The time and result of the last `Cluster.is_cut_off`."""
         self.last_failure = 0
@@ -127,11 +137,11 @@ class Endpoints:
         for channel in unused:
             await self.release(channel, None)
 
-    def acquire(self, endpoint: Endpoint, user: object, is_watch: bool) -> Channel:
+    def acquire(self, endpoint: Endpoint, user: object, use: Use) -> Channel:
         with self._mutex:
             if self._is_closed:
                 raise Closed("the client is closed")
-            channel = endpoint.channels[is_watch]
+            channel = endpoint.channels[use]
             if not self._has(endpoint):
                 # Another thread has just dropped this spare.
                 channel = channel.reopened()

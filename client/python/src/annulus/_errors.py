@@ -166,6 +166,11 @@ def invalid(field: str, problem: str) -> BadRequest:
     return BadRequest(f"{field} {problem}", field)
 
 
+def is_overload(error: object) -> bool:
+    """Whether a node has more writes than it can finish, unlike a refusal for a locked key or a rate limit."""
+    return isinstance(error, Overloaded) and error.limit in ("write_queue", "transactions")
+
+
 def needs_upgrade(feature: str) -> Unimplemented:
     return Unimplemented(f"{feature} is not available yet; upgrade all nodes, and then run `kvctl upgrade finish`")
 
@@ -181,6 +186,9 @@ def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
             "no leader could be reached, or its replicas did not answer in time; `kvctl doctor` shows which nodes or "
             "links are down"
         )
+    if kind == "overloaded" and detail.limit:
+        # Of the refusals in one pipeline reply, only the first describes the limit.
+        text = text or detail.limit_message or f"overloaded at the limit {detail.limit}"
     text = text or detail.limit_message or kind.replace("_", " ")
     error: Error
     if detail.may_have_applied != pb.MAY_HAVE_APPLIED_NO:

@@ -13,6 +13,7 @@ from typing import Any
 
 from . import _pb as pb
 from ._cluster import Cluster, Retry
+from ._endpoints import Use
 from ._errors import Error, LeaseEnded, Unimplemented
 from ._runtime import now
 from ._types import Duration, Fence, deadline_in, seconds, to_bytes, ttl_ms
@@ -129,6 +130,7 @@ class Renewer:
     async def _keep_alive(self) -> bool:
         cluster = self._cluster
         retry = cluster.retry(min(self._valid_until - now(), cluster.timeout))
+        retry.use = Use.RENEWALS
         reply = await cluster.call("Kv/KeepAlive", pb.KeepAliveRequest(lease=self.id), pb.LeaseReply, retry)
         return reply.alive and (not self.fence or await is_held(cluster, self.fence, self.id, retry))
 

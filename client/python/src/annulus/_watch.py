@@ -17,7 +17,7 @@ import grpc
 
 from . import _pb as pb
 from ._cluster import Cluster, is_transient
-from ._endpoints import Endpoint
+from ._endpoints import Endpoint, Use
 from ._errors import CertificateRefused, Closed, Error, Unauthenticated, Unavailable
 from ._runtime import now
 from ._types import Duration, Event, deadline_in, verified
@@ -53,7 +53,7 @@ class _Stream:
         self._silent_at = now() + cluster.timeout / 3
         self._error: Error | None = None
         self._call: Any = None
-        self._channel, metadata = cluster.prepare(self.endpoint, request, id(self), is_watch=True)
+        self._channel, metadata = cluster.prepare(self.endpoint, request, id(self), Use.WATCHES)
         # A single request followed by the end of the stream is the same on the wire as a unary request.
         stub = self._channel.stub("unary_stream", "Watch/Watch", request, pb.WatchReply)
         self._call = call = cluster.runtime.stream(stub, request, self.cancel, metadata=metadata)

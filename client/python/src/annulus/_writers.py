@@ -8,6 +8,7 @@ Invariants:
 - A cancelled write is acknowledged, because nobody has its id. The shard rejects it if it arrives after that.
 """
 
+import copy
 import functools
 import re
 import threading
@@ -76,7 +77,7 @@ class Writers:
         self._cluster = cluster
         self._mutex = threading.Lock()
         self._writers: dict[int, _Writer] = {}
-        self._opening: dict[int, Signal] = {}
+        self._opening: dict[int, tuple[Signal, Retry]] = {}
         self._finalizer = cluster.when_dropped(self, functools.partial(_close, cluster, self._writers))
 
     async def write(
@@ -115,6 +116,8 @@ class Writers:
                     return _recover(reply, status)
                 if status.state in (pb.OP_STATE_FAILED, pb.OP_STATE_NOT_APPLIED):
                     last = error.__cause__
+                    if retry.overload and type(last) in (OutcomeUnknown, Unavailable):
+                        last = retry.overload
                     if last is None or isinstance(last, OutcomeUnknown):
                         last = Unavailable(f"the write was not applied: {error}")
                     raise last from None
@@ -143,7 +146,7 @@ class Writers:
                 if writer and writer.issue(op):
                     return writer
                 own = self._cluster.runtime.signal()
-                opening = self._opening.setdefault(index, own)
+                opening, opener = self._opening.setdefault(index, (own, retry))
             if opening is own:
                 try:
                     request = pb.OpenWriterRequest(token=token)
@@ -158,8 +161,12 @@ class Writers:
                     with self._mutex:
                         del self._opening[index]
                     own.set()
-            elif not await opening.wait(retry.deadline - now()):
-                raise Unavailable("timed out while opening a writer in the key's shard")
+            else:
+                has_ended = await opening.wait(retry.deadline - now())
+                if opener.overload:
+                    retry.overload = copy.copy(opener.overload)
+                if not has_ended:
+                    raise retry.overload or Unavailable("timed out while opening a writer in the key's shard")
 
     async def close(self) -> None:
         self._finalizer.detach()
