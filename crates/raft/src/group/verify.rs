@@ -5,9 +5,13 @@
 //! entry. Neither changes anything. If a majority of voters agrees, [`Group::distrust_outvoted`] marks the others as
 //! corrupt: they stop serving reads, give up leadership and are replaced.
 //!
+//! A digest may take minutes on a busy node. Every replica computes it, so a learner's comparison resumes at the same
+//! entry after the group or the manager has changed its leader, or after a reply was lost.
+//!
 //! # Invariants
 //!
 //! - Only a leader with a valid lease compares, and only digests of the same entry.
+//! - A learner is compared at an entry after the one that added it, so the digest covers its whole copy.
 //! - A replica counts as different only if it reports another digest or unreadable rows. An unreachable replica is
 //!   unknown.
 //!
@@ -130,12 +134,13 @@ where
 }
 
 impl Group {
-    /// Returns whether a member's state equals the leader's at a new digest entry. The comparison may take any time,
-    /// but must make progress within every `limit`. Changes no data and is cancel-safe.
+    /// Returns whether a member's state equals the leader's at a digest entry. The entry is new, unless the member is a
+    /// learner and both have hashed one since it was added. The comparison may take any time, but must make progress
+    /// within every `limit`. Changes no data and is cancel-safe.
     ///
     /// # Errors
     /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `BadRequest` if the target is
-    /// not another member. `NotReady` if either digest is missing or late; a retry proposes a new entry.
+    /// not another member. `NotReady` if either digest is missing or late; the call can be retried.
     pub async fn verify(
         &self,
         member: (ReplicaId, NodeId),
@@ -158,11 +163,26 @@ impl Group {
     ) -> Result<bool, Error> {
         self.check_trusted()?;
         self.require_lease()?;
-        let mut members = self.membership().members.into_iter();
-        let is_member = members.any(|member| (member.replica, member.node) == (replica, node));
-        if !is_member || replica == self.replica() {
+        let membership = self.membership();
+        let mut members = membership.members.iter();
+        let member = members.find(|member| (member.replica, member.node) == (replica, node));
+        let Some(member) = member.filter(|_| replica != self.replica()) else {
             let message = format!("replica {replica} on node {node} is not a follower");
             return Err(Error::bad_request("seat", message));
+        };
+        if !member.voter
+            && let Some(at) = self.replica.digests.latest_entry()
+            && at.index > membership.index
+        {
+            watch.await_digest(at.index);
+            // The learner comes first, because the leader's digest is useless without the learner's.
+            let found = self.poll_digest(replica, node, at, MOVE_UNREACHABLE_TIMEOUT).await?;
+            if let Some(found) = found {
+                let own = self.own_digest(at).await?;
+                let verdict = verdict_of(&own, &found);
+                self.log_difference(replica, node, at, verdict);
+                return Ok(verdict == Verdict::Equal);
+            }
         }
         // The digests of other large groups may hold the permits for minutes. Failing would discard the whole copy.
         let mut attempts = 0;
@@ -341,7 +361,7 @@ impl Group {
         }
     }
 
-    /// Polls another replica for its digest. Fails once the replica has been unreachable for `unreachable_timeout`.
+    /// Like [`Self::poll_digest`], but a missing digest is an error.
     async fn digest_of(
         &self,
         replica: ReplicaId,
@@ -349,6 +369,21 @@ impl Group {
         at: EntryId,
         unreachable_timeout: Duration,
     ) -> Result<Found, Error> {
+        let found = self.poll_digest(replica, node, at, unreachable_timeout).await?;
+        found.ok_or_else(|| {
+            Error::not_ready(format!("replica {replica} has no digest of entry {at}"))
+        })
+    }
+
+    /// Polls another replica for its digest, and returns `None` if it has skipped or lost it. Fails once the replica
+    /// has been unreachable for `unreachable_timeout`.
+    async fn poll_digest(
+        &self,
+        replica: ReplicaId,
+        node: NodeId,
+        at: EntryId,
+        unreachable_timeout: Duration,
+    ) -> Result<Option<Found>, Error> {
         let route = Route { group: self.id(), from: self.replica(), to: replica };
         let entry = Some(log_id_to_wire(&log_id(at)));
         let mut unreachable_since = None;
@@ -376,19 +411,16 @@ impl Group {
             };
             match reported {
                 WireDigest::Digest(whole) => {
-                    return Ok(match Digest::from_wire(&whole, &files) {
+                    return Ok(Some(match Digest::from_wire(&whole, &files) {
                         Some(digest) => Found::Digest(Arc::new(digest)),
                         None => Found::Unreadable("malformed digest".to_owned()),
-                    });
+                    }));
                 }
                 WireDigest::Unreadable(reason) => {
                     tracing::warn!(group = %self.id(), %replica, %reason, "replica cannot compute its digest");
-                    return Ok(Found::Unreadable(reason));
+                    return Ok(Some(Found::Unreadable(reason)));
                 }
-                WireDigest::Missed(v1::Plain {}) => {
-                    let reason = format!("replica {replica} has no digest of entry {at}");
-                    return Err(Error::not_ready(reason));
-                }
+                WireDigest::Missed(v1::Plain {}) => return Ok(None),
                 WireDigest::Pending(v1::Plain {}) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }

@@ -187,6 +187,16 @@ impl Digests {
         queue.outcomes.iter().find(|(known, _)| *known == at).map(|(_, outcome)| outcome.clone())
     }
 
+    /// The latest entry whose digest is ready or being computed.
+    pub(crate) fn latest_entry(&self) -> Option<EntryId> {
+        let queue = self.queue.lock();
+        let usable = queue
+            .outcomes
+            .iter()
+            .filter(|(_, outcome)| matches!(outcome, Outcome::Pending | Outcome::Ready(_)));
+        usable.map(|(at, _)| *at).max_by_key(|at| at.index)
+    }
+
     /// The most recently completed digest.
     #[cfg(test)]
     pub(crate) fn last(&self) -> Option<u128> {

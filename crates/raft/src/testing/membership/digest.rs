@@ -3,7 +3,8 @@
 use annulus_types::{ErrorKind, NodeId};
 
 use crate::group::verify::{ComparedReplica, Verdict};
-use crate::testing::membership::changes::member_of;
+use crate::membership::Change;
+use crate::testing::membership::changes::{change, member_of};
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::registers;
 use crate::weaken::Weaken;
@@ -115,6 +116,56 @@ async fn only_the_leader_can_compare_digests_and_only_with_other_members() {
     let refused =
         cluster.group(1).verify(member_of(3), ms(300)).await.expect_err("node 3 is unreachable");
     assert!(matches!(refused.kind, ErrorKind::NotReady { .. }), "{refused:?}");
+}
+
+/// Returns three voters and a learner on node 4. The log has a digest entry from before the learner was added.
+async fn with_learner(seed: u64) -> TestCluster {
+    let cluster = Box::pin(TestCluster::with_members(4, 3, seed, Weakened::default())).await;
+    cluster.propose(1, "alpha", 1, TIMEOUT).await.expect("the cluster works");
+    assert_eq!(cluster.group(1).verify(member_of(2), TIMEOUT).await, Ok(true));
+    cluster.propose(1, "beta", 2, TIMEOUT).await.expect("the cluster works");
+    cluster.open_again(4).await.expect("a new replica opens");
+    change(&cluster, 1, Change { add_learner: Some(member_of(4)), ..Change::default() }).await;
+    until("the learner has the write", || cluster.everyone_holds("beta", 2)).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn comparison_of_a_learner_resumes_after_a_lost_reply_and_under_a_new_leader() {
+    let cluster = with_learner(110).await;
+    let latest_entry = |node| cluster.group(node).replica.digests.latest_entry();
+    let release = cluster.hold_apply(4).await;
+    let group = cluster.group(1);
+    group.verify(member_of(4), ms(600)).await.expect_err("the learner is behind");
+    let at = latest_entry(1);
+
+    group.transfer(NodeId(2), TIMEOUT).await.expect("node 2 is up to date");
+    until("node 2 has a lease", || cluster.has_lease(2)).await;
+    drop(release);
+    for attempt in 1..=2 {
+        assert_eq!(cluster.group(2).verify(member_of(4), TIMEOUT).await, Ok(true));
+        assert_eq!(latest_entry(2), at, "attempt {attempt} proposed another digest");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn learner_is_not_compared_at_an_entry_from_before_it_was_added() {
+    let cluster = with_learner(111).await;
+    registers::corrupt(cluster.host(4).engine().as_ref(), "beta", 77);
+    for attempt in 1..=2 {
+        let is_equal = cluster.group(1).verify(member_of(4), TIMEOUT).await;
+        assert_eq!(is_equal, Ok(false), "attempt {attempt}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn comparison_starts_over_if_the_learner_has_skipped_its_digest() {
+    let cluster = with_learner(112).await;
+    let store = &cluster.host(4).stores.snapshots;
+    let taken = Vec::from_iter(std::iter::from_fn(|| store.try_digest_permit()));
+    cluster.group(1).verify(member_of(4), TIMEOUT).await.expect_err("node 4 is busy");
+    drop(taken);
+    assert_eq!(cluster.group(1).verify(member_of(4), TIMEOUT).await, Ok(true));
 }
 
 fn verdicts(others: &[ComparedReplica]) -> Vec<(NodeId, Verdict)> {
