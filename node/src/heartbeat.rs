@@ -4,8 +4,8 @@
 //! otherwise cycles through the nodes with the manager role ([`LeaderSearch`]). Attempts have a short timeout and are
 //! retried forever, so a lost reply only causes a delay.
 //!
-//! Heartbeats also carry the latency of the disk, and whether the node is too slow to lead (`slowness`).
-//! Leaders add the usage of quotas, and replies have the cluster's totals.
+//! Heartbeats also carry the latency of the disk, whether the node is too slow to lead (`slowness`), and whether it
+//! has used up its CPU time (`cpu`). Leaders add the usage of quotas, and replies have the cluster's totals.
 //!
 //! # Joining
 //!
@@ -21,6 +21,7 @@
 //! existing replicas keep serving, since the data path never needs the manager. If the manager declares its incarnation
 //! dead, the node marks its data directory and stops.
 
+mod cpu;
 mod slowness;
 
 use std::sync::Arc;
@@ -37,6 +38,7 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId};
 use tonic::transport::Channel;
 
+use self::cpu::CpuMeter;
 use self::slowness::{SlowDisk, SlowNode};
 use crate::bootstrap::discovery;
 use crate::control::policy::PolicyUpdater;
@@ -136,6 +138,7 @@ pub(crate) struct HeartbeatSender {
     join_failures: u32,
     disk: SlowDisk,
     speed: SlowNode,
+    cpu: CpuMeter,
     /// The warnings about the node's zone and weight that are logged and still apply.
     flag_warnings: Vec<String>,
 }
@@ -165,6 +168,7 @@ impl HeartbeatSender {
             join_failures: 0,
             disk: SlowDisk::default(),
             speed: SlowNode::default(),
+            cpu: CpuMeter::default(),
             flag_warnings: Vec::new(),
         }
     }
@@ -211,14 +215,17 @@ impl HeartbeatSender {
     async fn round(&mut self) -> Duration {
         let request = match self.view.host() {
             Some(host) => {
-                self.compare_speeds(&host.speeds());
-                // The manager always honours slow syncs, which it recognises by the lack of another cause.
-                let slowness = self.speed.slowness().filter(|_| !self.disk.is_slow());
+                let speeds = host.speeds();
+                self.compare_speeds(&speeds);
+                let is_cpu_used_up = self.measure_cpu();
+                self.disk.allow_for_cpu(&speeds, is_cpu_used_up == Some(true));
+                let slowness = slowness::reported(self.speed.slowness(), self.disk.is_slow());
                 v1::HeartbeatRequest {
                     sync_us: slowness::sync_us(&host.sync_latency()),
                     has_slow_disk: self.disk.is_slow() || slowness.is_some(),
                     slow_cause: slowness.unwrap_or_default().cause,
                     is_recovering: slowness.is_some_and(|slowness| slowness.is_recovering),
+                    is_cpu_used_up,
                     ..self.reporter.heartbeat(&host)
                 }
             }
@@ -285,9 +292,16 @@ impl HeartbeatSender {
         if groups.is_empty() {
             return host.pacer().stop();
         }
-        let millicores = cgroup::millicores(&cgroup::read).unwrap_or(process::cores() * 1_000);
-        let used = Duration::from_micros(process::cpu_us());
-        host.pace_rebalancing(groups, CpuUse { used, millicores });
+        host.pace_rebalancing(groups, cpu_use());
+    }
+
+    /// Returns whether the node has used up its CPU time. Simulated nodes share a process, so they never know.
+    fn measure_cpu(&mut self) -> Option<bool> {
+        let now_ms = self.local.env.clock.monotonic_us() / 1_000;
+        if self.local.env.blocking == Blocking::Aside {
+            self.cpu.update(now_ms, cpu_use);
+        }
+        self.cpu.is_used_up(now_ms)
     }
 
     /// Updates whether the node asks not to lead because of its replies or lookups.
@@ -442,6 +456,11 @@ impl HeartbeatSender {
             tracing::warn!(%error, "failed to enter the manager's new epoch");
         }
     }
+}
+
+fn cpu_use() -> CpuUse {
+    let millicores = cgroup::millicores(&cgroup::read).unwrap_or_else(|| process::cores() * 1_000);
+    CpuUse { used: Duration::from_micros(process::cpu_us()), millicores }
 }
 
 #[cfg(test)]

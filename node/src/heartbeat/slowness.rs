@@ -4,9 +4,13 @@
 //! nothing. The peers' sync latency comes from the manager, and their other figures from their pings. The decision
 //! stays on the node, so it survives a change of the manager's leader, but not a restart of the node.
 //!
+//! The time of a sync includes the wait for the CPU. A node that has used up its CPU time therefore compares its syncs
+//! with the delay of its own replies too, which includes the same wait.
+//!
 //! Three things prevent flapping. A figure must be slow for several seconds. It counts as recovered only at half the
 //! limit that made it slow. It must then stay recovered for a hold-off, which doubles with every relapse.
 
+use annulus_health::HUNG_SYNC_US;
 use annulus_peers::{Compared, MIN_SLOW_US, Speed, Speeds};
 use annulus_proto::v1::{self, SlowCause};
 
@@ -28,6 +32,12 @@ const RELAPSE_WINDOW_MS: u64 = 1_800_000;
 /// sync that hangs does.
 pub(super) fn sync_us(sync: &v1::SyncLatency) -> Option<u64> {
     Some(sync.typical_us.min(sync.latest_us).max(sync.pending_us)).filter(|_| *sync != IDLE)
+}
+
+/// The cause that a heartbeat names. The manager recognises slow syncs by the lack of another cause. A hang comes
+/// first, because the manager never blames it on the load.
+pub(super) fn reported(found: Option<v1::Slowness>, has_slow_disk: bool) -> Option<v1::Slowness> {
+    found.filter(|slowness| !has_slow_disk || slowness.cause() == SlowCause::HungReads)
 }
 
 const IDLE: v1::SyncLatency =
@@ -85,6 +95,8 @@ pub(super) struct SlowDisk {
     mark: Mark,
     /// The last known latency of the peers. Idle peers report none.
     peer_us: Option<u64>,
+    /// A lack of CPU time may explain syncs that are faster than this.
+    explained_us: u64,
 }
 
 impl SlowDisk {
@@ -97,12 +109,31 @@ impl SlowDisk {
         self.mark.is_slow || self.mark.contradicted_since_ms.is_some()
     }
 
+    /// Estimates how much of a sync's time is a wait for the CPU.
+    pub fn allow_for_cpu(&mut self, speeds: &Speeds, is_cpu_used_up: bool) {
+        if !is_cpu_used_up {
+            self.explained_us = 0;
+            return;
+        }
+        let mut delays_us: Vec<u64> =
+            speeds.recent().iter().map(|speed| speed.reply_delay.own_us).collect();
+        delays_us.sort_unstable();
+        // A node has no figures while it catches up after its start.
+        let typical_us = delays_us.get(delays_us.len() / 2).copied().unwrap_or(u64::MAX);
+        self.explained_us = limit_us(typical_us).min(HUNG_SYNC_US);
+    }
+
     /// Records the latencies of one heartbeat. Returns whether [`Self::is_slow`] has changed.
     pub fn record(&mut self, own_us: Option<u64>, peer_us: Option<u64>, now_ms: u64) -> bool {
         self.peer_us = peer_us.or(self.peer_us);
         let is_contradicted = own_us.zip(self.peer_us).is_some_and(|(own_us, peer_us)| {
             let limit_us = limit_us(peer_us);
-            if self.is_slow() { own_us < limit_us / 2 } else { own_us >= limit_us }
+            if self.is_slow() {
+                // The load must not make a slow disk seem to have recovered.
+                own_us < limit_us / 2
+            } else {
+                own_us >= limit_us.max(self.explained_us)
+            }
         });
         self.mark.update(is_contradicted, SYNCS_SLOW_FOR_MS, SYNC_HOLD_OFF_MS, now_ms)
     }

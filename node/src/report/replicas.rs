@@ -128,6 +128,7 @@ impl ReplicaReporter {
             has_slow_disk: false,
             slow_cause: 0,
             is_recovering: false,
+            is_cpu_used_up: None,
             highest_revision: self.store.shards.highest_revision(),
             space: *self.local.space.lock(),
             led_shards: None,

@@ -52,8 +52,16 @@ pub struct ReplicaObservation {
 /// What `slow_marks` has decided about a node that asks not to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlowMark {
-    Honoured { cause: v1::SlowCause, is_recovering: bool },
-    Ignored { at_least_until_ms: u64, may_displace: bool, is_recovering: bool },
+    Honoured {
+        cause: v1::SlowCause,
+        is_recovering: bool,
+    },
+    Ignored {
+        cause: v1::SlowCause,
+        at_least_until_ms: u64,
+        may_displace: bool,
+        is_recovering: bool,
+    },
 }
 
 #[derive(Clone, Debug, Default)]
@@ -313,13 +321,14 @@ impl ObservedState {
         latest.is_some_and(|latest| latest.replicas.values().any(|it| it.report.has_full_disk))
     }
 
-    /// The median sync latency of the nodes that share a group with `node`. The higher of two middle values counts,
-    /// because a commit waits for a slow disk under any leader unless the fast disks are a majority.
+    /// The median sync latency of the other voters in the groups of `node`. The higher of two middle values counts,
+    /// because a commit waits for a slow disk under any leader unless the fast disks are a majority. Learners are left
+    /// out, because a node that is joining is nearly idle and cannot lead.
     #[must_use]
     pub fn peer_sync_us(&self, state: &v1::ManagerState, node: u32, now_ms: u64) -> Option<u64> {
         let shared = state.all_groups().filter(|group| members_on(group, node).next().is_some());
-        let peers: BTreeSet<u32> =
-            shared.flat_map(|group| &group.members).map(|member| member.node).collect();
+        let voters = shared.flat_map(|group| &group.members).filter(|member| !member.learner);
+        let peers: BTreeSet<u32> = voters.map(|member| member.node).collect();
         let latest = peers.iter().filter(|id| **id != node).filter_map(|id| self.nodes.get(id));
         let fresh = latest.filter(|latest| now_ms.saturating_sub(latest.at_ms) < REPORT_TTL_MS);
         let mut latencies: Vec<u64> = fresh.filter_map(|latest| latest.sync_us).collect();

@@ -1,20 +1,25 @@
 //! Decides whether leaders leave a node that marks itself as slow. Pure.
 //!
-//! Slow syncs and hung reads always count. Late replies and slow reads may come from the load, which would follow the
-//! leaders to their next node. The manager therefore ignores those causes:
+//! A sync or a read that hangs always counts. Late replies, slow reads and slow syncs may come from the load, which
+//! would follow the leaders to their next node. The manager therefore ignores those causes:
 //!
-//! - at an overloaded node, because an honoured mark would suspend the balancing that relieves it; and
+//! - at an overloaded node, because an honoured mark would suspend the balancing that relieves it;
+//! - at a node that has used up its CPU time during a rebalance, because the load is uneven until that ends; and
 //! - beyond a minority of any group's voters, so that a handover cannot start a cascade.
+//!
+//! The load delays syncs through the wait for the CPU, so it does not excuse those of a node with CPU time to spare.
 //!
 //! Load never ends an honoured mark, or the rate that the handover has restored would bring the leaders back. A mark
 //! for replies that only waits for its hold-off yields to a node that is slow now. One for reads does not, because a
 //! follower reads too little to show a recovery. A mark that has yielded cannot displace another, so a load that slows
 //! down each of its leaders moves only about twice per hold-off.
 
+use annulus_health::HUNG_SYNC_US;
 use annulus_proto::v1::{self, SlowCause};
 
 use crate::policy::executor::Now;
 use crate::policy::observed::{ObservedState, REPORT_TTL_MS, SlowMark};
+use crate::policy::planner_adapter::REBALANCE;
 use crate::policy::shares::{Owners, min_rate};
 use crate::stored::state::{StateExt, is_up, members_on};
 
@@ -37,15 +42,16 @@ pub(crate) fn record(
     let cause = request.slow_cause();
     let is_recovering = request.is_recovering;
     let honoured = SlowMark::Honoured { cause, is_recovering };
-    if observed.is_slow(node) || !matches!(cause, SlowCause::Replies | SlowCause::Reads) {
+    if observed.is_slow(node) || hangs(request) {
         return observed.set_slow_mark(node, Some(honoured));
     }
     let leads = request.groups.iter().any(|it| it.group != 0 && it.role() == v1::Role::Leader);
     let previous = observed.slow_mark(node);
+    let is_new_term = now.mono_ms < observed.since_ms + REPORT_TTL_MS;
     let at_least_until_ms = match previous {
-        // An earlier leader of the manager may have relieved the node.
-        None if !leads => now.mono_ms,
-        _ if is_overloaded(state, observed, node, now) => now.mono_ms + OVERLOAD_MS,
+        // An earlier leader of the manager may have relieved the node. A joining node leads nothing either, but will.
+        None if !leads && (is_new_term || !is_busy_rebalancing(state, request)) => now.mono_ms,
+        _ if load_explains(state, observed, request, now) => now.mono_ms + OVERLOAD_MS,
         Some(SlowMark::Ignored { at_least_until_ms, .. }) => at_least_until_ms,
         _ if !state.leader_zones.is_empty() => now.mono_ms + ZONE_WAIT_MS,
         // A new leader of the manager first learns of the relieved nodes, and of the load.
@@ -54,7 +60,7 @@ pub(crate) fn record(
     let may_displace = match previous {
         Some(SlowMark::Ignored { may_displace, .. }) => may_displace,
         // A mark from before this term may have yielded then.
-        _ => now.mono_ms >= observed.since_ms + REPORT_TTL_MS,
+        _ => !is_new_term,
     };
     let yields = |rival: &u32| {
         let recovered = SlowMark::Honoured { cause: SlowCause::Replies, is_recovering: true };
@@ -63,14 +69,28 @@ pub(crate) fn record(
     let rivals = rivals(state, observed, node);
     // A node that has recovered while it leads needs no relief.
     if (leads && is_recovering) || now.mono_ms < at_least_until_ms || !rivals.iter().all(yields) {
-        let ignored = SlowMark::Ignored { at_least_until_ms, may_displace, is_recovering };
+        let ignored = SlowMark::Ignored { cause, at_least_until_ms, may_displace, is_recovering };
         return observed.set_slow_mark(node, Some(ignored));
     }
     observed.set_slow_mark(node, Some(honoured));
-    let yielded = SlowMark::Ignored { at_least_until_ms, may_displace: false, is_recovering: true };
+    let yielded = SlowMark::Ignored {
+        cause: SlowCause::Replies,
+        at_least_until_ms,
+        may_displace: false,
+        is_recovering: true,
+    };
     for rival in rivals {
         observed.set_slow_mark(rival, Some(yielded));
     }
+}
+
+fn hangs(request: &v1::HeartbeatRequest) -> bool {
+    request.slow_cause() == SlowCause::HungReads
+        || request.sync_us.is_some_and(|sync_us| sync_us >= HUNG_SYNC_US)
+}
+
+fn is_busy_rebalancing(state: &v1::ManagerState, request: &v1::HeartbeatRequest) -> bool {
+    request.is_cpu_used_up() && state.running().any(|step| step.priority == REBALANCE)
 }
 
 /// The slow nodes with which `node` would make up half of a group's voters.
@@ -88,11 +108,33 @@ fn rivals(state: &v1::ManagerState, observed: &ObservedState, node: u32) -> Vec<
     rivals
 }
 
+/// Whether the node's load may be the cause of its mark.
+fn load_explains(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    request: &v1::HeartbeatRequest,
+    now: Now,
+) -> bool {
+    if request.slow_cause() == SlowCause::Unspecified && request.is_cpu_used_up == Some(false) {
+        return false;
+    }
+    is_busy_rebalancing(state, request) || is_overloaded(state, observed, request, now)
+}
+
 /// Whether the node is busy, and is either far above its share or no slower than most nodes that should lead.
 ///
 /// The latter happens with leader zones, where a node can compare itself only with peers that lead nothing.
-fn is_overloaded(state: &v1::ManagerState, observed: &ObservedState, node: u32, now: Now) -> bool {
-    let Some(measured) = observed.meter.measurements(now.mono_ms) else { return false };
+fn is_overloaded(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    request: &v1::HeartbeatRequest,
+    now: Now,
+) -> bool {
+    let node = request.info.as_ref().map_or(0, |info| info.id);
+    let Some(measured) = observed.meter.measurements(now.mono_ms) else {
+        // An overloaded node may be the one whose figures are late.
+        return request.is_cpu_used_up();
+    };
     let portions = Owners::leaders(state, now.group_ms).divide(&measured.rates);
     let Some(own) = portions.iter().find(|portion| portion.node == node) else { return false };
     let is_slow_now = |other| match observed.slow_mark(other) {
@@ -102,5 +144,7 @@ fn is_overloaded(state: &v1::ManagerState, observed: &ObservedState, node: u32, 
         None => false,
     };
     let marked = portions.iter().filter(|it| it.node == node || is_slow_now(it.node));
-    own.amount > min_rate(state) && (own.is_above() || 2 * marked.count() > portions.len())
+    // A few costly requests, such as scans, can saturate a small node.
+    let is_busy = own.amount > min_rate(state) || request.is_cpu_used_up();
+    is_busy && (own.is_above() || 2 * marked.count() > portions.len())
 }

@@ -148,3 +148,39 @@ fn hang_is_reported_at_once_and_only_while_it_lasts() {
     let slowness = run.node.slowness().unwrap();
     assert_eq!((slowness.cause(), slowness.is_recovering), (SlowCause::Reads, true));
 }
+
+#[test]
+fn wait_for_a_used_up_cpu_does_not_make_the_disk_slow() {
+    for (is_cpu_used_up, reply_ms, sync_ms, is_slow) in [
+        (true, Some(40), 199, false),
+        (true, Some(40), 200, true),
+        (false, Some(40), 25, true),
+        (true, None, 1_999, false),
+        (true, Some(900), 2_000, true),
+    ] {
+        let mut node = NodeRun::default();
+        if let Some(reply_ms) = reply_ms {
+            node.changes_after(&[reply_ms]);
+        }
+        let mut run = Run::default();
+        run.disk.allow_for_cpu(&node.speeds, is_cpu_used_up);
+        run.changes_after(sync_ms, Some(1), 100);
+        assert_eq!(run.disk.is_slow(), is_slow, "syncs of {sync_ms} ms, replies {reply_ms:?}");
+    }
+}
+
+#[test]
+fn slow_disk_does_not_recover_because_the_cpu_is_used_up() {
+    let mut run = Run::default();
+    run.changes_after(200, Some(1), 100);
+    run.disk.allow_for_cpu(&Speeds::default(), true);
+    assert_eq!(run.changes_after(200, Some(1), 100), None);
+}
+
+#[test]
+fn slow_syncs_hide_late_replies_but_not_a_hung_read() {
+    let found = |cause: SlowCause| Some(v1::Slowness { cause: cause.into(), ..Default::default() });
+    assert_eq!(reported(found(SlowCause::Replies), false), found(SlowCause::Replies));
+    assert_eq!(reported(found(SlowCause::Replies), true), None);
+    assert_eq!(reported(found(SlowCause::HungReads), true), found(SlowCause::HungReads));
+}

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1::{self, SlowCause};
 
 use super::view::View;
-use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation};
+use crate::policy::observed::{REPORT_TTL_MS, ReplicaObservation, SlowMark};
 use crate::stored::state::id_of;
 
 // These texts are part of the stored state and must never change: they identify notes that any release may have
@@ -29,12 +29,17 @@ impl View<'_> {
             !self.observations.is_slow(*node) && self.can_lead(leader, record, *node)
         });
         let is_fast = |node: &u32| !self.observations.is_slow_too(self.state, *node);
-        // The load may explain the marks of all other voters, but not this leader's slow syncs.
+        // Slow syncs that count are worse than late replies or slow reads that the load may explain.
         let syncs_slowly =
             self.observations.slow_cause(leader.node) == Some(SlowCause::Unspecified);
         if !syncs_slowly || nodes.iter().any(is_fast) {
             nodes.retain(is_fast);
         }
+        nodes.retain(|node| {
+            let mark = self.observations.slow_mark(*node);
+            is_fast(node)
+                || !matches!(mark, Some(SlowMark::Ignored { cause: SlowCause::Unspecified, .. }))
+        });
         let led = self.led(record.id);
         nodes.sort_by_key(|node| (led.with_group(*node), *node));
         nodes

@@ -1,6 +1,7 @@
 //! Scenarios for single moves. `timeouts` covers moves that cannot finish, `members` the protection of a group's size,
 //! `copies` long copies, `notes` the notes for operators, `slow_disks` hand-overs, and `properties` random faults.
 
+mod busy_nodes;
 mod copies;
 mod disks;
 mod members;

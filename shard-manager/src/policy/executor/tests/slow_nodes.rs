@@ -4,12 +4,12 @@ use super::timeouts::pass;
 use super::*;
 use crate::policy::observed::SlowMark;
 
-fn led_by(world: &World, node: u32) -> Vec<u64> {
+pub(super) fn led_by(world: &World, node: u32) -> Vec<u64> {
     let leaders = world.observations.leaders(&world.state, world.now.mono_ms);
     leaders.into_iter().filter(|(_, leader)| leader.node == node).map(|(group, _)| group).collect()
 }
 
-fn settled() -> World {
+pub(super) fn settled() -> World {
     let mut world = World::new(3, 3);
     pass(&mut world, 10_000);
     world
@@ -106,12 +106,17 @@ fn late_replies_move_leaders_only_off_the_first_of_three_voters_even_if_the_mana
 
 /// Lets `seconds` pass while only the shards with one of these homes get requests.
 fn load(world: &mut World, homes: &[u32], seconds: u64) {
+    load_at(world, homes, 5_000, seconds);
+}
+
+/// Like [`load`], with this many requests per second for each of those shards.
+pub(super) fn load_at(world: &mut World, homes: &[u32], rate: u64, seconds: u64) {
     let mut led = v1::LedShards { interval_ms: 1_000, ..Default::default() };
     for (id, shard) in (0..).zip(&world.state.shards) {
         let is_hot = homes.contains(&world.state.group(shard.group).unwrap().home);
         led.shards.push(id);
         led.bytes.push(0);
-        led.requests.push(if is_hot { 5_000 } else { 0 });
+        led.requests.push(if is_hot { rate } else { 0 });
     }
     for _ in 0..seconds {
         world.observations.meter.record(&world.state, &led, world.now.mono_ms);
@@ -218,8 +223,12 @@ fn leader_returns_to_an_overloaded_home_so_that_balancing_can_start() {
     let mut world = settled();
     relieve_and_forget(&mut world, 2);
     world.slow_cause = v1::SlowCause::Replies;
-    let ignored =
-        SlowMark::Ignored { at_least_until_ms: 0, may_displace: true, is_recovering: false };
+    let ignored = SlowMark::Ignored {
+        cause: v1::SlowCause::Replies,
+        at_least_until_ms: 0,
+        may_displace: true,
+        is_recovering: false,
+    };
     world.observations.set_slow_mark(2, Some(ignored));
     load(&mut world, &[2], 10);
     assert!(!led_by(&world, 2).is_empty());
@@ -254,8 +263,12 @@ fn outgoing_leader_hands_over_to_a_second_slow_node_last() {
         pass(&mut world, 10_000);
         let group = world.state.groups[0].clone();
         let (slow, fast) = (group.members[place].node, group.members[3 - place].node);
-        let ignored =
-            SlowMark::Ignored { at_least_until_ms: 0, may_displace: false, is_recovering: false };
+        let ignored = SlowMark::Ignored {
+            cause: v1::SlowCause::Replies,
+            at_least_until_ms: 0,
+            may_displace: false,
+            is_recovering: false,
+        };
         world.slow_disks.insert(outsider(&world));
         pass(&mut world, 3_000);
         world.observations.set_slow_mark(slow, Some(ignored));

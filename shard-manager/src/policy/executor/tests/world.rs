@@ -102,6 +102,9 @@ pub struct World {
     /// The slow nodes that report slow syncs instead of that cause.
     pub slow_syncs: BTreeSet<u32>,
     pub recovering: BTreeSet<u32>,
+    /// Whether each node has used up its CPU time. The others report nothing, like those of release 0.1.7.
+    pub used_up_cpus: BTreeMap<u32, bool>,
+    pub syncs_us: BTreeMap<u32, u64>,
     /// Nodes whose replicas report a full disk.
     pub full_disks: BTreeSet<u32>,
     /// The disk space of the nodes that report any.
@@ -162,6 +165,8 @@ impl World {
             slow_cause: v1::SlowCause::Unspecified,
             slow_syncs: BTreeSet::new(),
             recovering: BTreeSet::new(),
+            used_up_cpus: BTreeMap::new(),
+            syncs_us: BTreeMap::new(),
             full_disks: BTreeSet::new(),
             space: BTreeMap::new(),
             leaderless: BTreeSet::new(),
@@ -433,6 +438,8 @@ impl World {
                 has_slow_disk: self.slow_disks.contains(&id),
                 slow_cause: if self.slow_syncs.contains(&id) { 0 } else { self.slow_cause.into() },
                 is_recovering: self.recovering.contains(&id),
+                is_cpu_used_up: self.used_up_cpus.get(&id).copied(),
+                sync_us: self.syncs_us.get(&id).copied(),
                 space: self.space.get(&id).copied(),
                 ..Default::default()
             };
