@@ -11,6 +11,7 @@ use annulus_load::space::{MAX_VALUE_BYTES, MIN_VALUE_BYTES};
 use annulus_text::units::{ByteSize, SizeError, count_in, parse_duration};
 use clap::{Args, Parser, Subcommand};
 
+use crate::overload::Overload;
 use crate::round::{Subject, VALUE_BYTES};
 use crate::scale::Scale;
 
@@ -47,7 +48,7 @@ pub enum Action {
     Cache(Cache),
     /// Compare pipelined throughput with and without TLS and access control
     Tls(Tls),
-    /// Send three nodes five times their peak load, and check that throughput and memory use stay within limits
+    /// Offer clusters more than their capacity, and measure how much of it they keep
     Overload(Overload),
     /// Measure how throughput grows with nodes of equal CPU quota, and what a dead node or a join leaves of it
     Scale(Scale),
@@ -172,19 +173,6 @@ pub struct Scan {
     /// Path to `etcd` [default: found on PATH]
     #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
     pub etcd: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub struct Overload {
-    /// Path to a release build of `annulus`
-    #[arg(long, value_name = "PATH")]
-    pub program: PathBuf,
-    /// Duration of the overload, and of the closed loop that it is compared with, in seconds
-    #[arg(long, value_name = "S", default_value = "60", value_parser = count_in::<u64>(1..=600))]
-    pub seconds: u64,
-    /// Print a missed bound on the goodput, but do not fail for it
-    #[arg(long, hide = true)]
-    pub allow_slow: bool,
 }
 
 #[derive(Debug, Args)]

@@ -330,6 +330,18 @@ impl Target for Leader {
         let reply: WriteReply = response.await.map_err(failure)?;
         Ok(reply.header.map(|header| header.revision.unsigned_abs()))
     }
+
+    async fn scan(&self, range: KeyRange, limit: u64) -> Result<Vec<(Bytes, Found)>, Failure> {
+        // A zero byte is etcd's end of all keys.
+        let range_end = range.end().cloned().unwrap_or(Bytes::from_static(&[0]));
+        let request =
+            RangeRequest { key: range.start().clone(), range_end, limit, serializable: false };
+        let reply: RangeReply = call(self.channel(), RANGE, request).await.map_err(failure)?;
+        let entry = |KeyValue { key, mod_revision, value }| {
+            (key, Found { version: Some(mod_revision.unsigned_abs()), value: Some(value) })
+        };
+        Ok(reply.found.into_iter().map(entry).collect())
+    }
 }
 
 impl Preload for Leader {

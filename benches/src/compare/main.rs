@@ -60,7 +60,7 @@ fn main() -> ExitCode {
         Action::Cache(args) => measure(Box::pin(cache::run(&args))),
         Action::Tls(args) => measure(Box::pin(tls::run(&args))),
         Action::Scale(args) => measure(Box::pin(scale::run(&args))),
-        Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
+        Action::Overload(args) => overload::run(&args),
         Action::Echo { addr, value_bytes } => runtime()
             .and_then(|runtime| runtime.block_on(baselines::echo::serve(addr, value_bytes))),
     };

@@ -1,5 +1,6 @@
-//! Offers three nodes far more writes than they can handle. The nodes share one core, and the load generator has
-//! another.
+//! Offers clusters more than they can handle. The phases under CPU quotas are in [`steps`].
+//!
+//! The phase `flood` is here. Its three nodes share one core, and the load generator has another.
 //!
 //! A closed loop first finds the peak rate. An open loop then offers a multiple of it, with one attempt per write. The
 //! client library is not used, because it applies backpressure and retries rejected writes. Every write has its own
@@ -7,6 +8,12 @@
 //!
 //! Throughput falls as a store grows. The goodput is therefore compared with an equally long closed loop, which runs
 //! first, on another cluster that has gone through the same search for the peak.
+
+mod caller;
+mod counters;
+mod options;
+mod results;
+mod steps;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,14 +31,15 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use crate::args::Overload;
+pub use self::options::Overload;
+use self::options::Phase;
 use crate::bench::interrupted;
 use crate::flood::{self, MAX_CALLS_PER_MESSAGE, Replies};
-use crate::host::{Host, memory_kib};
+use crate::host::{self, Host, memory_kib};
 use crate::round::VALUE_BYTES;
 use crate::routes::Routes;
 use crate::streams::Streams;
-use crate::{annulus, runtime};
+use crate::{annulus, measure, runtime};
 
 /// The offered rate as a multiple of the peak rate.
 const OVERLOAD_FACTOR: f64 = 5.0;
@@ -52,18 +60,33 @@ const LATE_GROWTH_LIMIT_PERCENT: f64 = 5.0;
 /// The minimum rate that must reach the nodes, as a multiple of the peak rate.
 const MIN_SENT_FACTOR: f64 = 4.0;
 
-/// Runs the benchmark, and fails if a bound is violated. It is not async, because children inherit the CPU affinity of
-/// the thread that starts them.
+/// Runs the chosen phases. The flood is the last, because it pins this thread to a core.
 pub fn run(args: &Overload) -> Result<()> {
-    let program = args.program.canonicalize();
-    let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
+    if args.phases.iter().any(|phase| *phase != Phase::Flood) {
+        measure(Box::pin(steps::run(args)))?;
+    } else {
+        ensure!(
+            args.quota.json.is_none(),
+            "the phase `flood` writes no JSON; add another to --phases"
+        );
+    }
+    if args.phases.contains(&Phase::Flood) {
+        run_flood(args)?;
+    }
+    Ok(())
+}
+
+/// Fails if a bound is violated. It is not async, because children inherit the CPU affinity of the thread that starts
+/// them.
+fn run_flood(args: &Overload) -> Result<()> {
+    host::prepare()?;
+    let program = &args.program;
     let (node_core, own_core) = two_cores()?;
     println!("{}; nodes on core {node_core}, load on core {own_core}", Host::read());
     let (cores, length) = ((node_core, own_core), Duration::from_secs(args.seconds));
-    let sustained =
-        on_new_cluster(&program, cores, async |nodes| closed_loop(nodes, length).await)?;
+    let sustained = on_new_cluster(program, cores, async |nodes| closed_loop(nodes, length).await)?;
     let goodput =
-        on_new_cluster(&program, cores, async |nodes| overload(nodes, length, sustained).await)?;
+        on_new_cluster(program, cores, async |nodes| overload(nodes, length, sustained).await)?;
     judge_goodput(&goodput, args.allow_slow)
 }
 

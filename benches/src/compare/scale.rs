@@ -5,9 +5,9 @@
 //!
 //! One cluster runs at a time. If it fails, the others are still measured, and the run fails at the end.
 
-mod calls;
-mod cluster;
-mod cpu;
+pub mod calls;
+pub mod cluster;
+pub mod cpu;
 mod options;
 mod results;
 
@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep};
 
 use self::calls::{Load, Pace};
 use self::cluster::QuotaCluster;
-pub use self::options::Scale;
-use self::options::{Call, PERIOD_US, Phase};
+use self::options::{Call, Phase};
+pub use self::options::{PERIOD_US, Scale, quota_us};
 use self::results::{Results, Stage};
 use crate::bench::write_json;
 use crate::etcd::{Etcd, INSTALL_HINT};
@@ -32,8 +32,6 @@ use crate::store::System;
 
 const NODES_BEFORE_JOIN: u16 = 3;
 const NODES_AFTER_JOIN: u16 = 6;
-/// The load of a paced join, as a share of the capacity before it.
-const PACED_SHARE: f64 = 0.7;
 
 /// Measures the chosen phases, and prints the table.
 pub async fn run(args: &Scale) -> Result<()> {
@@ -74,7 +72,7 @@ pub async fn run(args: &Scale) -> Result<()> {
 
 /// Measures a cluster of a fixed size, first healthy and then with a dead node.
 async fn fixed(env: &Env, args: &Scale, nodes: u16, results: &mut Results) -> Result<()> {
-    let mut cluster = QuotaCluster::start(args, nodes).await?;
+    let mut cluster = QuotaCluster::start(&args.program, args.cpu_percent, nodes).await?;
     let load = Load::annulus(env, args, &cluster.nodes, args.keys).await?;
     for (phase, stage) in [(Phase::Healthy, Stage::Healthy), (Phase::Dead, Stage::Dead)] {
         if !args.phases.contains(&phase) {
@@ -93,7 +91,8 @@ async fn fixed(env: &Env, args: &Scale, nodes: u16, results: &mut Results) -> Re
 }
 
 async fn etcd(env: &Env, args: &Scale, members: u16, results: &mut Results) -> Result<()> {
-    let launcher = Launcher::with_quota(System::Etcd, &args.etcd, args.quota_us(), PERIOD_US)?;
+    let launcher =
+        Launcher::with_quota(System::Etcd, &args.etcd, quota_us(args.cpu_percent), PERIOD_US)?;
     let mut dir = WorkDir::new("etcd")?;
     let started = Etcd::start_members(&launcher.program, &dir, members).await;
     let etcd = started.inspect_err(|_| dir.keep())?;
@@ -107,7 +106,8 @@ async fn etcd(env: &Env, args: &Scale, members: u16, results: &mut Results) -> R
 
 /// Measures the capacity for puts, and then the puts while nodes join.
 async fn join(env: &Env, args: &Scale, phase: Phase, results: &mut Results) -> Result<()> {
-    let mut cluster = QuotaCluster::start(args, NODES_BEFORE_JOIN).await?;
+    let mut cluster =
+        QuotaCluster::start(&args.program, args.cpu_percent, NODES_BEFORE_JOIN).await?;
     let load = Load::annulus(env, args, &cluster.nodes, args.join_keys).await?;
     cluster.wait_for_rest().await?;
     let before = load.saturate(Call::Put, cluster.nodes.process_ids()).await?;
@@ -115,7 +115,9 @@ async fn join(env: &Env, args: &Scale, phase: Phase, results: &mut Results) -> R
     results.add(Stage::BeforeJoin, NODES_BEFORE_JOIN, Call::Put, before, None);
 
     let (stage, pace) = match phase {
-        Phase::PacedJoin => (Stage::PacedJoin, Pace::PerSecond(capacity * PACED_SHARE)),
+        Phase::PacedJoin => {
+            (Stage::PacedJoin, Pace::PerSecond(capacity * args.paced_percent as f64 / 100.0))
+        }
         _ => (Stage::Join, Pace::Saturated),
     };
     let mut joined = Ok(Duration::ZERO);

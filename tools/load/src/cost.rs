@@ -136,7 +136,7 @@ pub fn own_cpu_us() -> Option<u64> {
 }
 
 /// Fetches a node's `/metrics` page.
-async fn page(env: &Env, addr: &str) -> Option<String> {
+pub async fn page(env: &Env, addr: &str) -> Option<String> {
     let stream = env.network.connect(addr).await.ok()?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;

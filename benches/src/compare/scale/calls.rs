@@ -22,11 +22,11 @@ use crate::preload::{Preload, preload};
 use crate::round::{PREFIX, VALUE_BYTES};
 
 /// Throttled servers need this long to fill their queues.
-const WARM_UP: Duration = Duration::from_secs(3);
+pub const WARM_UP: Duration = Duration::from_secs(3);
 /// Gets also fill the row caches first, which would otherwise favour the larger clusters.
 const READ_WARM_UP: Duration = Duration::from_secs(12);
 /// Transactions are slower, so that as many of them in flight would miss their deadline.
-const CALLS_PER_TXN: usize = 16;
+pub const CALLS_PER_TXN: usize = 16;
 
 #[derive(Clone, Copy)]
 pub enum Pace {
@@ -69,7 +69,12 @@ impl<'a> Load<'a, Leader> {
     }
 }
 
-async fn preloaded(env: &Env, name: &str, target: &impl Preload, keys: u64) -> Result<Arc<Space>> {
+pub async fn preloaded(
+    env: &Env,
+    name: &str,
+    target: &impl Preload,
+    keys: u64,
+) -> Result<Arc<Space>> {
     let space = Arc::new(Space::new(PREFIX, keys, VALUE_BYTES, &env.random));
     preload(name, target, &space, 0).await?;
     Ok(space)
@@ -148,7 +153,7 @@ impl<T: Target + Clone> Load<'_, T> {
 
 /// A target whose reads are AP gets, and whose writes are transactions of two puts, usually in different shards.
 #[derive(Clone)]
-enum Unchecked {
+pub enum Unchecked {
     Annulus(Client),
     Etcd(Leader),
 }

@@ -1,6 +1,7 @@
 //! An Annulus cluster whose nodes have CPU quotas, and the waits for its manager.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Client, NodeState, RoutingTable};
@@ -9,7 +10,7 @@ use annulus_proto::v1::SettingsChange;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::options::{PERIOD_US, Scale};
+use super::options::{PERIOD_US, quota_us};
 use crate::launcher::{Launcher, ensure_fixed_syncs};
 use crate::store::System;
 
@@ -31,9 +32,9 @@ pub struct QuotaCluster {
 }
 
 impl QuotaCluster {
-    pub async fn start(args: &Scale, nodes: u16) -> Result<Self> {
+    pub async fn start(program: &Path, cpu_percent: u64, nodes: u16) -> Result<Self> {
         let launcher =
-            Launcher::with_quota(System::Annulus, &args.program, args.quota_us(), PERIOD_US)?;
+            Launcher::with_quota(System::Annulus, program, quota_us(cpu_percent), PERIOD_US)?;
         let nodes = Nodes::start(&launcher.program, nodes, "scale").await?;
         nodes.process_ids().into_iter().try_for_each(ensure_fixed_syncs)?;
         let observer = nodes.client().await?;

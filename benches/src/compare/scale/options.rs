@@ -52,6 +52,9 @@ pub struct Scale {
     /// Number of keys in the joins
     #[arg(long, value_name = "N", default_value = "200000", value_parser = count_in::<u64>(1..=10_000_000))]
     pub join_keys: u64,
+    /// Load of the phase `paced-join`, as a percentage of the capacity before it; above 100, calls may fail
+    #[arg(long, value_name = "N", default_value = "70", value_parser = count_in::<u64>(1..=400))]
+    pub paced_percent: u64,
     /// Fail if a join takes longer than this, in seconds
     #[arg(long, value_name = "S", default_value = "600", value_parser = count_in::<u64>(1..=7_200))]
     pub join_timeout: u64,
@@ -71,7 +74,7 @@ pub enum Phase {
     Dead,
     /// A saturated cluster grows from three to six nodes
     Join,
-    /// A cluster grows from three to six nodes at 70 % of its capacity, and no call may fail
+    /// A cluster grows from three to six nodes at a fixed load, and no call may fail unless that exceeds its capacity
     PacedJoin,
     /// A healthy etcd cluster has the same quota per member
     Etcd,
@@ -90,11 +93,12 @@ pub enum Call {
     Txn,
 }
 
-impl Scale {
-    pub fn quota_us(&self) -> u64 {
-        PERIOD_US * self.cpu_percent / 100
-    }
+/// The CPU time per period that amounts to this percentage of a core.
+pub fn quota_us(cpu_percent: u64) -> u64 {
+    PERIOD_US * cpu_percent / 100
+}
 
+impl Scale {
     /// The clusters of one round, each with its first phase and initial size. `healthy` and `dead` share a cluster.
     pub fn clusters(&self) -> Vec<(Phase, u16)> {
         let mut clusters = Vec::new();
@@ -131,7 +135,7 @@ pub mod tests {
     fn flags_choose_clusters_and_workloads() {
         use Phase::{Dead, Etcd, Healthy, Join, PacedJoin};
         let all = parse("--phases healthy,dead,join,paced-join,etcd").unwrap();
-        assert_eq!(all.quota_us(), 2_000);
+        assert_eq!(quota_us(all.cpu_percent), 2_000);
         assert_eq!(
             all.clusters(),
             [

@@ -109,6 +109,7 @@ pub struct Results {
     host: Host,
     program: String,
     cpu_percent: u64,
+    paced_percent: u64,
     pub etcd_version: Option<String>,
     /// The current round.
     #[serde(skip)]
@@ -123,6 +124,7 @@ impl Results {
             host: Host::read(),
             program: args.program.display().to_string(),
             cpu_percent: args.cpu_percent,
+            paced_percent: args.paced_percent,
             etcd_version: None,
             round: 1,
             samples: Vec::new(),
@@ -135,8 +137,8 @@ impl Results {
         self.failures.push(failure);
     }
 
-    /// Records a measurement. A wrong read fails the run, and so does a paced join that fails a call or does not
-    /// count.
+    /// Records a measurement. A wrong read fails the run, and so does a paced join that does not count, or that
+    /// fails a call within the capacity.
     pub fn add(
         &mut self,
         stage: Stage,
@@ -169,7 +171,7 @@ impl Results {
         let (Report { throughput, violations, examples, .. }, failed) =
             (&sample.report, sample.failed());
         eprintln!("{name}: {throughput:.0}/s, {failed} failed; {}", sample.verdict());
-        if *violations > 0 || (is_paced && failed > 0) {
+        if *violations > 0 || (is_paced && self.paced_percent <= 100 && failed > 0) {
             self.fail(format!(
                 "{name}: {failed} failed calls and {violations} wrong reads: {examples:?}"
             ));
@@ -284,6 +286,15 @@ mod tests {
         assert!(results.failures[0].contains("1 failed calls"), "{:?}", results.failures);
         add(&mut results, Stage::PacedJoin, 70.0, 50.0, 0);
         assert!(results.failures[1].contains("proves nothing"), "{:?}", results.failures);
+    }
+
+    #[test]
+    fn paced_join_above_the_capacity_may_fail_calls() {
+        let mut results = Results::new(&parse("--paced-percent 160").unwrap());
+        add(&mut results, Stage::BeforeJoin, 100.0, 50.0, 0);
+        add(&mut results, Stage::PacedJoin, 80.0, 50.0, 80);
+        assert_eq!(results.samples[1].row()[2..4], ["80", "0.80"]);
+        assert!(results.failures.is_empty(), "{:?}", results.failures);
     }
 
     #[test]
