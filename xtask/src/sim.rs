@@ -18,6 +18,7 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
         ["--tight-disks", rest @ ..] => rest,
         _ => seeds,
     };
+    let seeds = seeds.strip_prefix(&["--overload"]).unwrap_or(seeds);
     let is_valid = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
         ["--seed", seed, "--seconds", time, "--trace"] => is_number(seed) && is_number(time),
@@ -53,6 +54,7 @@ mod tests {
         assert!(sim_args(&["--voters", "3", "--seed", "7", "--seconds", "2", "--trace"]).is_some());
         assert!(sim_args(&["--voters", "5", "--lasting", "any", "--seeds", "0..7"]).is_some());
         assert!(sim_args(&["--lasting", "link", "--ignore-broken-links", "--seed", "7"]).is_some());
+        assert!(sim_args(&["--via", "routed", "--overload", "--seeds", "0..7"]).is_some());
         assert!(sim_args(&["--tight-disks", "--seeds", "0..7"]).is_some());
         for bad in [&["--seed"][..], &[], &["--seed", "x"], &["--seeds", "3"], &["--trace"]] {
             assert_eq!(sim_args(bad), None, "{bad:?}");

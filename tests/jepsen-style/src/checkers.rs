@@ -40,7 +40,7 @@ const MAX_SHOWN: usize = 20;
 pub struct Violations(pub Vec<String>);
 
 impl Violations {
-    fn verdict(violations: Vec<String>) -> Result<(), Self> {
+    pub(crate) fn verdict(violations: Vec<String>) -> Result<(), Self> {
         if violations.is_empty() { Ok(()) } else { Err(Self(violations)) }
     }
 }

@@ -28,6 +28,7 @@ pub mod cluster;
 pub mod command;
 mod event_log;
 mod faults;
+pub mod flood;
 mod gateways;
 pub mod history;
 mod http;

@@ -5,6 +5,7 @@
 //! - `nemesis/moves.rs`: operator commands that move replicas and leadership.
 //! - `nemesis/split.rs` and `nemesis/backup.rs`: splits and backups, which both pause writes.
 //! - `nemesis/corrupt.rs`: flipped bits in the tables of running nodes.
+//! - `nemesis/overload.rs`: a flood of writes to nodes that are short of CPU time.
 //!
 //! Invariants:
 //! - A step reports *installed* only after it has confirmed the fault: the process exited or was signalled, the
@@ -20,6 +21,7 @@
 mod backup;
 mod corrupt;
 mod moves;
+mod overload;
 mod partition;
 pub(crate) mod split;
 
@@ -65,11 +67,13 @@ pub enum Nemesis {
     Backup,
     /// Flips bits in the engine tables of several running nodes.
     Corrupt,
+    /// Starves all nodes, and floods them until they refuse writes.
+    Overload,
 }
 
 impl Nemesis {
     /// Every nemesis with its command-line name.
-    pub const NAMES: [(&'static str, Self); 15] = [
+    pub const NAMES: [(&'static str, Self); 16] = [
         ("none", Self::None),
         ("kill", Self::Kill),
         ("kill-all", Self::KillAll),
@@ -85,6 +89,7 @@ impl Nemesis {
         ("split", Self::Split),
         ("backup", Self::Backup),
         ("corrupt", Self::Corrupt),
+        ("overload", Self::Overload),
     ];
 
     /// Command-line aliases for several nemeses.
@@ -210,6 +215,7 @@ pub(crate) async fn inject(
         Nemesis::Split => Box::pin(split::step(context)).await?,
         Nemesis::Backup => Box::pin(backup::step(context)).await?,
         Nemesis::Corrupt => Box::pin(corrupt::step(context)).await?,
+        Nemesis::Overload => Box::pin(overload::step(context)).await?,
     })
 }
 

@@ -24,8 +24,8 @@ use crate::{
 };
 
 const USAGE: &str = "\
-usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--log]
-       annulus-sim [--voters V] [--via WAY] --seeds A..B [--seconds S] [--log]
+usage: annulus-sim [--voters V] [--via WAY] [--overload] --seed N [--trace] [--seconds S] [--log]
+       annulus-sim [--voters V] [--via WAY] [--overload] --seeds A..B [--seconds S] [--log]
        annulus-sim [--voters V] --lasting FAULT [--ignore-broken-links] --seed N|--seeds A..B [--trace] [--log]
        annulus-sim --tight-disks --seed N|--seeds A..B [--trace] [--log]
        annulus-sim --story put|move
@@ -33,6 +33,7 @@ usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--
 
   --voters V    replicas per group, 3 to 7 (default 3)
   --via WAY     make all clients routed or forwarded (default: half of each)
+  --overload    add periods of overload to the faults; omits the phases with a lasting fault and tight disks
   --seed N      run one seed
   --seeds A..B  run the seeds from A to B - 1, with a summary
   --trace       print every event
@@ -57,6 +58,7 @@ struct Args {
     active: Duration,
     voters: u32,
     via: Option<Via>,
+    has_overload: bool,
     logs: bool,
     has_random_faults: bool,
     has_lasting_fault: bool,
@@ -70,6 +72,7 @@ fn parse(argv: &[&str]) -> Option<Args> {
     let (mut seeds, mut via) = (None, None);
     let mut voters = Size::DEFAULT.voters;
     let (mut prints, mut logs, mut active) = (false, false, Options::ACTIVE);
+    let mut has_overload = false;
     let mut has_random_faults = true;
     let mut has_lasting_fault = true;
     let mut has_tight_disks = true;
@@ -88,6 +91,11 @@ fn parse(argv: &[&str]) -> Option<Args> {
             }
             "--seconds" => {
                 active = Duration::from_secs(rest.next()?.parse().ok()?);
+                has_lasting_fault = false;
+                has_tight_disks = false;
+            }
+            "--overload" => {
+                has_overload = true;
                 has_lasting_fault = false;
                 has_tight_disks = false;
             }
@@ -129,6 +137,7 @@ fn parse(argv: &[&str]) -> Option<Args> {
         active,
         voters,
         via,
+        has_overload,
         logs,
         has_random_faults,
         has_lasting_fault,
@@ -170,6 +179,7 @@ fn run_seeds(args: &Args) -> ExitCode {
         active: args.active,
         voters: args.voters,
         via: args.via,
+        has_overload: args.has_overload,
         prints: args.prints,
         ..Options::new(seed)
     };
@@ -212,6 +222,11 @@ fn run_seeds(args: &Args) -> ExitCode {
     });
     if args.end - args.first > 1 {
         print!("{} seeds, {failed} failed", args.end - args.first);
+        if args.has_overload {
+            let puts: u64 = counts.iter().map(|run| run.flood.refused_puts).sum();
+            let transactions: u64 = counts.iter().map(|run| run.flood.refused_transactions).sum();
+            print!(", {puts} puts and {transactions} transactions refused");
+        }
         if args.has_random_faults {
             print!(", {}", coverage(&counts));
         }
@@ -408,12 +423,15 @@ mod tests {
         let args = parse(&["--lasting", "link", "--ignore-broken-links", "--seed", "1"]).unwrap();
         assert_eq!(args.lasting_kind, Some(lasting::Kind::Link));
         assert!(args.ignores_broken_links && !args.has_random_faults);
+        let args = parse(&["--overload", "--seed", "1"]).unwrap();
+        assert!(args.has_overload && args.has_random_faults && !args.has_lasting_fault);
         for argv in [
             &["--via", "python", "--seed", "1"][..],
             &["--lasting", "fire", "--seed", "1"],
             &["--lasting", "any", "--seed", "1", "--seconds", "2"],
             &["--ignore-broken-links", "--seed", "1"],
             &["--tight-disks", "--lasting", "any", "--seed", "1"],
+            &["--tight-disks", "--overload", "--seed", "1"],
             &["--trace"],
             &[],
             &["--seed"],

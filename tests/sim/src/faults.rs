@@ -14,11 +14,11 @@ use annulus_types::{GroupId, NodeId};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::corruption;
 use crate::invariants::alive;
 use crate::plan::{Fault, Part, Span};
 use crate::routes::{client_host, host_of};
 use crate::world::{Exit, World};
+use crate::{corruption, overload};
 
 /// How long a mid-write power failure waits for disk activity.
 const DISK_ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -123,6 +123,9 @@ async fn inject(world: Arc<World>, fault: Fault) {
             Some(process) => process.set_wall_offset(offset_ms),
             None => trace_skipped_fault(&world, node),
         },
+        Fault::Overload { sync_ms, for_ms } => {
+            Box::pin(overload::inject(&world, sync_ms, ms(for_ms))).await;
+        }
     }
 }
 

@@ -27,7 +27,7 @@ use crate::invariants::{Violation, linearizable};
 use crate::process::Process;
 use crate::requests::{OpResult, Request, number_of};
 use crate::world::World;
-use crate::{backups, idle, leftovers};
+use crate::{backups, idle, leftovers, overload};
 
 /// Time allowed for the operator's remaining steps and the moves they cause. A failed move is retried after 30 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(240);
@@ -49,6 +49,7 @@ pub(crate) async fn check(world: &Arc<World>) {
     Box::pin(read_every_key(world)).await;
     Box::pin(take_backup(world)).await;
     leftovers::check(world).await;
+    Box::pin(overload::check(world)).await;
     let converged = world.wait_until(CONVERGENCE_TIMEOUT, || difference(world).is_none());
     if !converged.await {
         let detail = difference(world).unwrap_or_default();

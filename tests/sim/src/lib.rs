@@ -10,6 +10,7 @@
 //! large and hot tags, which the manager balances.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
+//! With `--overload`, slow syncs and a flood of writes also make the leaders refuse calls.
 //!
 //! Each seed then keeps one fault in place for a minute on a new cluster, and demands progress meanwhile (`lasting`).
 //! A third cluster has small, unequal disks, which its repairs and moves must not fill (`tight_disks`).
@@ -55,8 +56,8 @@
 //!
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
-//! 3. `operator`, `faults`, `split_faults`, `merges` and `corruption`: the disruptions. `clients`, `requests`, `scans`,
-//!    `backups`, `coordination`, `usage` and `skew`: the workload.
+//! 3. `operator`, `faults`, `split_faults`, `merges`, `corruption` and `overload`: the disruptions. `clients`,
+//!    `requests`, `scans`, `backups`, `coordination`, `usage` and `skew`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 //! 6. `directed` and `merge_cases`: runs that follow a script instead of a seed.
@@ -83,6 +84,7 @@ mod merge_cases;
 mod merges;
 mod observer;
 mod operator;
+mod overload;
 mod phases;
 mod plan;
 mod process;
@@ -101,6 +103,7 @@ mod world;
 use std::fmt;
 use std::time::Duration;
 
+use annulus_harness::flood::FloodCounts;
 use anyhow::Context as _;
 use tokio::runtime::RngSeed;
 
@@ -122,6 +125,8 @@ pub struct Options {
     pub voters: u32,
     /// How all workloads reach the cluster. By default, each has clients of both kinds.
     pub via: Option<Via>,
+    /// Whether periods of overload are added to the seed's faults.
+    pub has_overload: bool,
     /// Whether to print trace lines as they are recorded.
     pub prints: bool,
     /// A bug to plant, to show that a checker can fail.
@@ -172,7 +177,15 @@ impl Options {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let voters = Size::DEFAULT.voters;
-        Self { seed, active: Self::ACTIVE, voters, via: None, prints: false, bug: None }
+        Self {
+            seed,
+            active: Self::ACTIVE,
+            voters,
+            via: None,
+            has_overload: false,
+            prints: false,
+            bug: None,
+        }
     }
 
     /// Returns the command that replays this run.
@@ -180,12 +193,13 @@ impl Options {
     pub fn replay(&self) -> String {
         let Self { seed, voters, .. } = self;
         let via = self.via.map(|via| format!(" --via {}", via.name())).unwrap_or_default();
+        let overload = if self.has_overload { " --overload" } else { "" };
         if self.active == Self::ACTIVE {
-            format!("cargo xtask sim --voters {voters}{via} --seed {seed} --trace")
+            format!("cargo xtask sim --voters {voters}{via}{overload} --seed {seed} --trace")
         } else {
             let seconds = self.active.as_secs();
             format!(
-                "cargo xtask sim --voters {voters}{via} --seed {seed} --seconds {seconds} --trace"
+                "cargo xtask sim --voters {voters}{via}{overload} --seed {seed} --seconds {seconds} --trace"
             )
         }
     }
@@ -212,6 +226,7 @@ pub struct Counts {
     pub backups: BackupCounts,
     pub quotas: QuotaCounts,
     pub balance: BalanceCounts,
+    pub flood: FloodCounts,
 }
 
 /// How often the manager stored the shards' sizes and loads.
@@ -304,6 +319,7 @@ impl fmt::Display for Report {
             backups,
             quotas,
             balance,
+            flood,
         } = self.counts;
         let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
         let verdict = if self.violations.is_empty() { "ok" } else { "FAILED" };
@@ -316,7 +332,11 @@ impl fmt::Display for Report {
              {splits}, {merges}, {backups}, {quotas}, {balance}, {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
-        )
+        )?;
+        if self.options.has_overload {
+            write!(f, "; the flood had {flood}")?;
+        }
+        Ok(())
     }
 }
 

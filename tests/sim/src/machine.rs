@@ -35,6 +35,8 @@ pub(crate) struct Machine {
     slot: Mutex<Slot>,
     /// Extra log latency injected by a fault.
     stall_ms: AtomicU64,
+    /// Extra log latency during an overload, which the end of another fault must not clear.
+    backlog_ms: AtomicU64,
     /// Whether the log's next sync will fail.
     sync_fails: AtomicBool,
     is_hung: AtomicBool,
@@ -72,6 +74,7 @@ impl Machine {
             random,
             slot: Mutex::default(),
             stall_ms: AtomicU64::new(0),
+            backlog_ms: AtomicU64::new(0),
             sync_fails: AtomicBool::new(false),
             is_hung: AtomicBool::new(false),
         }
@@ -182,6 +185,10 @@ impl Machine {
         self.stall_ms.store(by_ms, Ordering::Relaxed);
     }
 
+    pub(crate) fn set_backlog(&self, by_ms: u64) {
+        self.backlog_ms.store(by_ms, Ordering::Relaxed);
+    }
+
     /// Makes the log's next sync hang for the rest of the run. No watchdog stops the node, as one would after 30 s.
     pub(crate) fn hang_disk(&self) {
         self.is_hung.store(true, Ordering::Relaxed);
@@ -204,6 +211,7 @@ impl Machine {
     /// Draws the duration of the log's next write and sync.
     pub(crate) fn sync_time(&self, random: &Random) -> Duration {
         let stall_ms = self.stall_ms.load(Ordering::Relaxed);
-        Duration::from_millis(self.plan.sync_ms.draw(random) + stall_ms)
+        let backlog_ms = self.backlog_ms.load(Ordering::Relaxed);
+        Duration::from_millis(self.plan.sync_ms.draw(random) + stall_ms + backlog_ms)
     }
 }

@@ -30,7 +30,7 @@ use crate::usage::Usage;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{
     Bug, Options, Report, Via, backups, coordination, faults, final_checks, idle, merges, observer,
-    operator, skew, split_faults,
+    operator, overload, skew, split_faults,
 };
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,6 +59,9 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
         }
         if let Some(via) = options.via {
             plan.forwards = [via == Via::Forwarded; 2];
+        }
+        if options.has_overload {
+            overload::add_to(&mut plan, random, active);
         }
         plan
     });

@@ -130,6 +130,8 @@ pub(crate) enum Fault {
     FullDisk { node: Option<NodeId>, free_bytes: u64, for_ms: u64 },
     /// Sets a node's wall clock, until its next start, to this distance from the correct time.
     WallJump { node: NodeId, offset_ms: i64 },
+    /// Slows down every log by `sync_ms`, and floods the cluster with writes.
+    Overload { sync_ms: u64, for_ms: u64 },
 }
 
 impl fmt::Display for Fault {
@@ -189,6 +191,9 @@ impl fmt::Display for Fault {
             }
             Self::SlowDisk { node, by_ms, for_ms } => {
                 write!(f, "log of node {node} slower by {by_ms} ms for {for_ms} ms")
+            }
+            Self::Overload { sync_ms, for_ms } => {
+                write!(f, "overload with logs slower by {sync_ms} ms for {for_ms} ms")
             }
         }
     }
@@ -607,6 +612,7 @@ mod tests {
                     Fault::Corrupt { part: Part::Records, .. } => 17,
                     Fault::Corrupt { .. } => 18,
                     Fault::CheckpointCut { .. } => panic!("this fault is only aimed"),
+                    Fault::Overload { .. } => panic!("this fault is only added on request"),
                 };
                 kinds.insert(kind);
             }

@@ -14,6 +14,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use annulus_harness::flood::Flood;
 use annulus_harness::history::Recorder;
 use annulus_proto::v1;
 use annulus_runtime::{Blocking, Clock, Env, Network, OnEnd, Random, Tasks};
@@ -24,7 +25,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::Counts;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
 use crate::invariants::merges::Merges;
@@ -39,6 +39,7 @@ use crate::process::Process;
 use crate::routes::{client_host, host_of};
 use crate::trace::Trace;
 use crate::wire::Tap;
+use crate::{Counts, overload};
 
 /// Time allowed for the tasks of a killed process to finish.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -99,6 +100,8 @@ pub(crate) struct World {
     pub(crate) clock: Clock,
     pub(crate) trace: Trace,
     pub(crate) recorder: Recorder,
+    /// The calls of all overloads.
+    pub(crate) flood: Flood,
     pub(crate) seen: Mutex<Observations>,
     pub(crate) machines: Vec<Arc<Machine>>,
     /// The simulation's own tasks: clients, operator, faults, observer and process cleanup.
@@ -133,6 +136,7 @@ impl World {
             tap: plan.captures_traffic.then(|| Tap::new(clock.clone())),
             net,
             recorder: Recorder::new(clock.clone()),
+            flood: overload::new_flood(),
             clock,
             trace,
             seen: Mutex::default(),

@@ -92,6 +92,7 @@ const TABLE: &[Check<&str>] = &[
     check("bench-overload", "BUILT/dist/annulus-bench overload --seconds 40 --program NEW --allow-slow")
         .after(Build::Cargo("build --locked --profile dist -p annulus-benches --features compare")),
     check("campaign", "HARNESS campaign"),
+    check("campaign-overload", "HARNESS campaign --nemesis overload,kill,overload,split --seconds 90"),
     check("campaign-ranges", "HARNESS campaign --workload transfer,cycle,booking"),
     check("campaign-sled", "HARNESS campaign --engine sled"),
     check("containers", "BUILT/annulus-harness containers --from OLD")
@@ -170,6 +171,7 @@ const TABLE: &[Check<&str>] = &[
     check("sim-50", "BUILT/release/annulus-sim --seeds 50..75").after(SIM),
     check("sim-75", "BUILT/release/annulus-sim --seeds 75..100").after(SIM),
     check("sim-merges", "BUILT/release/annulus-sim --merge-cases all").after(SIM),
+    check("sim-overload", "BUILT/release/annulus-sim --overload --seeds 0..20").after(SIM),
     check("sim-voters", "BUILT/release/annulus-sim --voters 5 --seeds 100..105").after(SIM),
     check("stuck", "HARNESS stuck --times 1 --program DYNAMIC").with("cc"),
     check("sweeps", "env ANNULUS_SWEEP_SEEDS=20 ANNULUS_TABLES=2000 cargo test --locked -p annulus-engine --lib")

@@ -41,6 +41,7 @@ Faults:
   split                      A group is split
   backup                     Backups, in which the accounts of `transfer` must add up
   corrupt                    Flipped bits in the tables of two or three running nodes, in different groups
+  overload                   A flood of writes to nodes that are short of CPU time, until they refuse some
   all, none                  Every fault, or no fault
 
 Examples:
@@ -53,7 +54,7 @@ Examples:
 
 /// The node is added early, so that later faults have replicas to move.
 const CAMPAIGN_FAULTS: &str = "kill,halves,split,pause,add-node,one-way,backup,stop,delay,drain,isolate,corrupt,\
-    kill-all,weight";
+    kill-all,weight,overload";
 const MAX_SECONDS: u64 = 7 * 24 * 60 * 60;
 const MAX_PREFIX_BYTES: usize = 256;
 /// Each Python client is a process.

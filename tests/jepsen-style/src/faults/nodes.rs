@@ -1,6 +1,7 @@
 //! Faults of node processes, and the choice of their victims.
 
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -45,15 +46,15 @@ impl Outage {
     }
 }
 
-/// Lets a node run for only 10 ms in every 100 ms, the period of a container's CPU limit. Dropping the future may
-/// leave the node paused.
-pub async fn starve(cluster: &mut Cluster, node: u16) -> Result<Infallible> {
+/// Lets nodes run for only 10 ms in every 100 ms, the period of a container's CPU limit. Dropping the future may leave
+/// them paused.
+pub async fn starve(cluster: &mut Cluster, nodes: RangeInclusive<u16>) -> Result<Infallible> {
     let mut periods = ticker(Duration::from_millis(100));
     loop {
         periods.tick().await;
-        cluster.resume(node)?;
+        nodes.clone().try_for_each(|node| cluster.resume(node))?;
         tokio::time::sleep(Duration::from_millis(10)).await;
-        cluster.pause(node)?;
+        nodes.clone().try_for_each(|node| cluster.pause(node))?;
     }
 }
 

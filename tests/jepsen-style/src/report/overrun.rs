@@ -52,12 +52,12 @@ impl Report {
 
 /// Returns the first fault that was in place, or had just ended, when an outage began.
 fn origin(faults: &[Fault], start_us: u64) -> Option<&Fault> {
-    // A network fault may rightly fail most calls while it is in place, so its predecessor is not to blame.
+    // A network fault or an overload may rightly fail most calls while it lasts, so its predecessor is not to blame.
     let in_place = faults.iter().find(|fault| {
-        let is_network = Nemesis::NAMES
-            .iter()
-            .any(|(name, nemesis)| *name == fault.name && nemesis.needs_proxy());
-        is_network && fault.span_us.contains(&(start_us + LEAD_US))
+        let may_fail_calls = Nemesis::NAMES.iter().any(|(name, nemesis)| {
+            *name == fault.name && (nemesis.needs_proxy() || *nemesis == Nemesis::Overload)
+        });
+        may_fail_calls && fault.span_us.contains(&(start_us + LEAD_US))
     });
     in_place.or_else(|| {
         faults.iter().find(|fault| start_us <= fault.span_us.end.saturating_add(WINDOW_US))

@@ -104,7 +104,7 @@ async fn measure(cluster: &mut Cluster, rig: &Rig, spec: Spec, length_s: u64) ->
 
 async fn sustain(cluster: &mut Cluster, fault: Fault) -> Result<Infallible> {
     match fault {
-        Fault::StarvedNode => nodes::starve(cluster, VICTIM).await,
+        Fault::StarvedNode => nodes::starve(cluster, VICTIM..=VICTIM).await,
         Fault::PacketLoss => packet_loss::inject(cluster, VICTIM, LOST_SHARE).await,
         _ => std::future::pending().await,
     }
