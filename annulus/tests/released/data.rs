@@ -9,8 +9,8 @@
 //! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd -15 --long=26
 //! ```
 //!
-//! TTLs, leases and watch histories run on their group's clock, which stops with the cluster, so the date does not
-//! matter.
+//! TTLs, leases, request ids and watch histories run on their group's clock, which stops with the cluster, so the date
+//! does not matter.
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, Read as _, Seek as _, SeekFrom, Write as _};
@@ -23,16 +23,19 @@ use annulus_client::{Error, ErrorKind, KeyRange};
 use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::{PortBlock, Process, wait_until};
 use annulus_proto::v1;
+use annulus_proto::v1::kv_client::KvClient;
+use annulus_runtime::Env;
 use ruzstd::decoding::StreamingDecoder;
 use serde_json::{Value, json};
 
-use crate::{library, library_0_1_4, library_0_1_5, library_0_1_6, output};
+use crate::{library, library_0_1_4, library_0_1_5, library_0_1_6, library_0_1_7, output};
 
 const LONG: Duration = Duration::from_secs(30);
 const NODES: u16 = 4;
 const WANT: &str = "want.json";
 const BACKUP_0_1_5: &[u8] = include_bytes!("../../testdata/released/72f274e-backup.tar.zst");
 const BACKUP_0_1_6: &[u8] = include_bytes!("../../testdata/released/6659041-backup.tar.zst");
+const BACKUP_0_1_7: &[u8] = include_bytes!("../../testdata/released/38c456a-backup.tar.zst");
 /// What `fix:count` holds after one more.
 const COUNT: u64 = 436;
 /// Longest run of zeros that is written.
@@ -275,6 +278,43 @@ async fn packed_history_and_balance_of_0_1_6_survive_and_its_program_works() {
     Box::pin(library_0_1_6::program(cluster.endpoints())).await.unwrap();
 }
 
+#[tokio::test]
+async fn request_ids_of_0_1_7_survive() {
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = open(include_bytes!("../../testdata/released/38c456a-killed.tar.zst")).await;
+    assert_eq!(result(&cluster, "upgrade status")["version"], 7);
+
+    // The release applied this put with this request id, and returned version 5.
+    let op = v1::OpId {
+        request_id_high: 0xd599_4861_4afa_5196,
+        request_id_low: 0xc587_9452_066d_17d7,
+        ..Default::default()
+    };
+    let put = v1::PutRequest {
+        header: Some(v1::RequestHeader { op: Some(op), ..Default::default() }),
+        key: "fix:id:1".into(),
+        value: "once".into(),
+        ..Default::default()
+    };
+    let env = Env::real().unwrap();
+    let channel = annulus_peers::channel(&env, &cluster.endpoint(1)).await.unwrap();
+    let repeat = || async { KvClient::new(channel.clone()).put(put.clone()).await.is_ok() };
+    wait_until("the repeated put succeeds", LONG, repeat).await.unwrap();
+    assert_eq!(result(&cluster, "get fix:id:1")["version"], 5, "the put was applied again");
+
+    check_quota_of_0_1_5(&cluster);
+    check_data_of_0_1_4(&cluster).await;
+    assert_eq!(result(&cluster, "append fix:{q}/ next")["number"], 4);
+    let lease = result(&cluster, "lease inspect eb89711c-802ba7ea-12 --keys");
+    assert_eq!(lease["keys"], json!([{"key": "fix:leased"}]));
+}
+
+#[tokio::test]
+async fn program_of_0_1_7_works() {
+    let _turn = ONE_CLUSTER.lock().await;
+    Box::pin(library_0_1_7::program(env!("CARGO_BIN_EXE_annulus"))).await.unwrap();
+}
+
 /// Restores an archive with a full backup and an incremental one, and compares the result with the file `want`.
 async fn restore(archive: &[u8], flags: &[&str], want: &str) -> Cluster {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
@@ -306,7 +346,7 @@ async fn compressed_backup_of_0_1_4_restores() {
 #[tokio::test]
 async fn backups_since_0_1_5_restore_with_their_quota() {
     let _turn = ONE_CLUSTER.lock().await;
-    for archive in [BACKUP_0_1_5, BACKUP_0_1_6] {
+    for archive in [BACKUP_0_1_5, BACKUP_0_1_6, BACKUP_0_1_7] {
         let cluster = restore(archive, &["--settings", "--yes"], WANT).await;
         check_quota_of_0_1_5(&cluster);
         check_data_of_0_1_4(&cluster).await;
@@ -316,7 +356,7 @@ async fn backups_since_0_1_5_restore_with_their_quota() {
 #[tokio::test]
 async fn backup_logs_restore_to_their_latest_moment() {
     let _turn = ONE_CLUSTER.lock().await;
-    for archive in [BACKUP_0_1_5, BACKUP_0_1_6] {
+    for archive in [BACKUP_0_1_5, BACKUP_0_1_6, BACKUP_0_1_7] {
         let cluster = restore(archive, &["--at", "latest", "--yes"], "want-log.json").await;
         check_data_of_0_1_4(&cluster).await;
     }

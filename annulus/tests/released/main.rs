@@ -18,6 +18,7 @@ mod library;
 mod library_0_1_4;
 mod library_0_1_5;
 mod library_0_1_6;
+mod library_0_1_7;
 mod offers;
 mod output;
 mod surface;

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::future::ready;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeChange, NodeChangeKind, OpIdText, Revision};
@@ -299,6 +299,28 @@ async fn commands_of_0_1_6(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     }
 }
 
+/// Runs the commands and flags that 0.1.7 added, and waits for its new figures.
+async fn commands_of_0_1_7(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    for (name, words, pointer) in [
+        ("shards", "", "/0/history_bytes"),
+        ("what-if", "--add-nodes 1", "/history_bytes_to_move"),
+        ("settings set", "replication 2 --dry-run", "/plan/history_bytes_to_move"),
+        // From here on, node 1 also exports this estimate as a metric.
+        ("doctor", "", "/storage/0/dead_bytes"),
+    ] {
+        ask_until(cluster, lines, (name, words), pointer).await;
+    }
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+    command.args("dev --nodes 1 --port-base 0 --until-eof -o json".split(' '));
+    let mut dev = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut ready = String::new();
+    BufReader::new(dev.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
+    // Waiting closes the standard input, which stops that cluster.
+    assert!(dev.wait().unwrap().success());
+    fields("annulus dev ", &serde_json::from_str(&ready).unwrap(), lines);
+}
+
 /// Runs the commands that have more to report while nodes 1 and 4 are down.
 async fn commands_in_an_outage(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     let can_recover =
@@ -406,6 +428,7 @@ pub async fn check(cluster: &mut Cluster) {
     Box::pin(lasting_commands_of_0_1_4(cluster, &mut lines)).await;
     Box::pin(commands_of_0_1_5(cluster, &mut lines)).await;
     Box::pin(commands_of_0_1_6(cluster, &mut lines)).await;
+    Box::pin(commands_of_0_1_7(cluster, &mut lines)).await;
 
     wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
     for path in ["healthz", "readyz"] {
