@@ -38,6 +38,8 @@ usage: cargo xtask COMMAND
           tls [--in-flight N] [--rounds N] [--seconds S]: throughput with and without TLS and access control;
           cache: Zipfian reads with and without the near cache;
           overload [--seconds S]: five times more writes than the nodes can handle;
+          overload --phases steps,etcd,refusal [--nodes N,...] [--workloads NAME,...] [--multiples X,...]
+          [--step-seconds S] [--json FILE]: served against offered load under CPU quotas, and a refusal's cost;
           scale [--nodes N,...] [--workloads NAME,...] [--phases NAME,...] [--seconds S] [--json FILE]:
           throughput against nodes of equal CPU quota, with a dead node, and during a join
           (with --program PATH, each measures that binary instead of building one)
@@ -62,7 +64,7 @@ usage: cargo xtask COMMAND
           released COMMIT: the client and tests of that commit; and PATH replaces the dev build of annulus
   quick   run `check` without the reference pages, `deps` and the tests of the packages that differ from a revision:
           [REVISION], by default the upstream branch, or HEAD without one
-  sim     run the deterministic simulation: [--voters V] [--via routed|forwarded],
+  sim     run the deterministic simulation: [--voters V] [--via routed|forwarded] [--overload],
           or [--voters V] --lasting FAULT|any [--ignore-broken-links] for only the phase with a lasting fault,
           or --tight-disks for only the phase with small, unequal disks,
           then --seed N [--trace], --seeds A..B, --story put|move, or --merge-cases all|N
