@@ -354,6 +354,20 @@ tests:
               summary: 10% of requests fail.
               runbook: docs/operations/alerts.md#annulusrequestsfailing
 
+  - name: rate limits and locked keys are not overload
+    interval: 1m
+    input_series:
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 0+600x15
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="Overloaded"}
+        values: 0+240x15
+      - series: annulus_auth_refusals_total{job="annulus", instance="a", reason="rate_limited"}
+        values: 0+120x15
+      - series: annulus_txn_waits_total{job="annulus", instance="a"}
+        values: 0+120x15
+    alert_rule_test:
+      - { alertname: AnnulusOverloaded, eval_time: 15m, exp_alerts: [] }
+
   - name: a node sheds load
     interval: 1m
     input_series:

@@ -128,6 +128,10 @@ groups:
               ALERTS{alertname=~"Annulus(RequestsFailing|Overloaded|NoLeader|DiskFull)", alertstate="firing"}
             )
             unless (
+              annulus:findings{check="overloaded"} and on (cluster, namespace, job)
+              ALERTS{alertname="AnnulusOverloaded", alertstate="firing"}
+            )
+            unless (
               annulus:findings{check=~"cannot-restart|ignored-file"} and on (cluster, namespace, job, node) (
                 annulus_node_info and on (cluster, namespace, job, instance) annulus_tls_reload_failed == 1
               )
@@ -256,10 +260,15 @@ groups:
           summary: "A transaction on {{ $labels.instance }} has kept keys locked for {{ $value | humanizeDuration }}."
           runbook: docs/operations/alerts.md#annulustransactionstuck
 
+      # Rate limits and locked keys cause the same kind of error, so the calls that have met one are subtracted.
       - alert: AnnulusOverloaded
         expr: |
-          sum by (cluster, namespace, job, instance) (rate(annulus_request_errors_total{kind="Overloaded"}[2m]))
-          / sum by (cluster, namespace, job, instance) (rate(annulus_requests_total[2m])) > 0.05
+          sum by (cluster, namespace, job, instance) (
+            rate(annulus_request_errors_total{kind="Overloaded"}[2m])
+            or -rate(annulus_auth_refusals_total{reason="rate_limited"}[2m])
+            or -rate(annulus_txn_waits_total[2m])
+          ) / sum by (cluster, namespace, job, instance) (rate(annulus_requests_total[2m])) > 0.05
+          unless on (cluster, namespace, job) ALERTS{alertname="AnnulusTransactionStuck", alertstate="firing"}
         for: 10m
         labels: { severity: warning }
         annotations:

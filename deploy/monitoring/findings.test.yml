@@ -244,6 +244,18 @@ tests:
               summary: "`kvctl doctor` reports cannot-restart on node 1."
               runbook: docs/operations/alerts.md#annulushealthfinding
 
+  - name: an overloaded node raises one alert
+    interval: 1m
+    input_series:
+      - series: annulus_health_findings{job="annulus", instance="a", check="overloaded", node="1"}
+        values: 1x30
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 0+600x30
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="Overloaded"}
+        values: 0+300x30
+    alert_rule_test:
+      - { alertname: AnnulusHealthFinding, eval_time: 30m, exp_alerts: [] }
+
   - name: too few requests fail for a page
     interval: 1m
     input_series:

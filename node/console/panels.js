@@ -106,6 +106,7 @@ export function nodes({ nodes, groups, shards, manager, balance = [] }, pinned) 
     ["Leads", "number", ({ id }) => shardsWhere((group) => group.leader === id)],
     ["Shards", "number", ({ id }) => shardsWhere((group) => group.members.some((member) => member.node === id))],
     ["Load", "number", ({ id }) => withShare(id, "load_per_second", count, null)],
+    nodes.some((node) => node.refused_per_second > 0) && ["Refused/s", "number", (node) => count(node.refused_per_second)],
     ["Write p99", "number", (node) => duration(node.traffic?.writes.p99_us)],
     ["Fsync", "number", (node) => duration(node.sync_us)],
     ["CPU", "number", (node) => html("span", { title: node.millicores && `of ${node.millicores / 10} %` }, percent(node.cpu_percent))],

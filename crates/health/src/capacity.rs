@@ -1,4 +1,4 @@
-//! The rules about load: overloaded nodes, failing requests, and advice on adding or draining a node.
+//! The rules about load: busy nodes, failing requests, and advice on adding or draining a node.
 //!
 //! The limits for adding and for draining are far apart, so following one piece of advice does not cause the other.
 
@@ -40,6 +40,20 @@ fn cpu_percent(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> Opt
     Some(percent(after.cpu_us.checked_sub(before.cpu_us)?, allowed_us))
 }
 
+pub fn is_busy(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> bool {
+    cpu_percent(before, after).is_some_and(|used| used >= BUSY_PERCENT)
+}
+
+/// The increase of a counter of reads and writes between two samples of a node. `None` if it has restarted.
+pub fn added_requests(
+    before: &v1::NodeDiagnostics,
+    after: &v1::NodeDiagnostics,
+    count: fn(&v1::RequestTotals) -> u64,
+) -> Option<u64> {
+    let sum = |node: &v1::NodeDiagnostics| node.reads.iter().chain(&node.writes).map(count).sum();
+    u64::checked_sub(sum(after), sum(before))
+}
+
 fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
     cpu_percent(first.measured(id)?, last.measured(id)?)
 }
@@ -77,17 +91,14 @@ pub fn has_same_leaders(first: &Sample, last: &Sample) -> bool {
 }
 
 /// Does not change the verdict, because clients cause it too, with short deadlines or too much load.
-fn failing_requests(
+pub fn failing_requests(
     id: u32,
     before: &v1::NodeDiagnostics,
     after: &v1::NodeDiagnostics,
 ) -> Option<Finding> {
     let elapsed_s = after.uptime_ms.checked_sub(before.uptime_ms)? / 1_000;
-    let added = |count: fn(&v1::RequestTotals) -> u64| {
-        let sum = |it: &v1::NodeDiagnostics| it.reads.iter().chain(&it.writes).map(count).sum();
-        u64::checked_sub(sum(after), sum(before))
-    };
-    let (requests, faults) = (added(|it| it.requests)?, added(|it| it.faults)?);
+    let requests = added_requests(before, after, |totals| totals.requests)?;
+    let faults = added_requests(before, after, |totals| totals.faults)?;
     // A request may have begun before the period in which it fails.
     let requests = requests.max(faults);
     (faults * 100 > requests * MAX_FAULT_PERCENT).then(|| {

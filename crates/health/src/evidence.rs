@@ -13,7 +13,7 @@ use crate::cluster::{Baseline, Cluster};
 use crate::finding::Finding;
 use crate::sample::Sample;
 use crate::{
-    clocks, corruption, data, groups, links, nodes, panics, setup, slowness, transactions,
+    clocks, corruption, data, groups, links, nodes, overload, panics, setup, slowness, transactions,
 };
 
 /// A replica may trail its group for this long, and a group may take this long to change its leader.
@@ -79,6 +79,12 @@ impl Evidence {
         self.findings().is_ok_and(|(_, recent)| !recent.is_empty())
     }
 
+    /// Whether a node has more work than it can finish. Every further request to the cluster may then be slow.
+    #[must_use]
+    pub fn is_overloaded(&self) -> bool {
+        !overload::strained_nodes(self).is_empty()
+    }
+
     /// The latest sample, indexed. Fails with `NotReady` if there is no cluster yet.
     pub fn cluster(&self) -> Result<Cluster<'_>, Error> {
         let last = self.samples.last().ok_or_else(|| Error::not_ready("no node has responded"))?;
@@ -106,9 +112,13 @@ impl Evidence {
 
     /// The problems that have lasted, and those in the latest sample that an earlier one does not show.
     pub(crate) fn findings(&self) -> Result<(Vec<Finding>, Vec<Finding>), Error> {
+        let is_overloaded = self.is_overloaded();
         let check = |sample| {
             let cluster = self.cluster_at(sample)?;
             let mut groups = groups::check(sample, &cluster);
+            if is_overloaded {
+                groups::doubt_unseen_leaders(sample, &cluster, &mut groups);
+            }
             panics::advise_restart(sample, &cluster, &mut groups);
             let data = data::check(sample, &cluster);
             let transactions = transactions::check(sample);

@@ -133,6 +133,21 @@ fn was_led_recently(sample: &Sample, group: u64) -> bool {
     bounds_us.any(|us| u128::from(us) < GRACE.as_micros())
 }
 
+/// An overloaded node can miss every sample while it holds its leases, so its missing report proves no missing leader.
+pub fn doubt_unseen_leaders(sample: &Sample, cluster: &Cluster<'_>, findings: &mut [Finding]) {
+    let may_be_led = |group: &u64| {
+        let is_led = cluster.has_unseen_leader(*group) || was_led_recently(sample, *group);
+        is_led && !cluster.mostly_corrupt_groups().contains(group)
+    };
+    for finding in findings.iter_mut().filter(|finding| finding.can_be_brief) {
+        finding.is_new |= match finding.check {
+            "no-leader" => finding.groups.iter().all(may_be_led),
+            "no-manager" => may_be_led(&GroupId::MANAGER.0),
+            _ => false,
+        };
+    }
+}
+
 fn no_manager(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
     (!cluster.has_manager_leader()).then(|| {
         let members = &sample.status.manager;

@@ -9,6 +9,7 @@
 //! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
 //! copies do not fit, `storage` how each disk is used, and `balance` which sizes and loads are uneven.
 //! `slowness` says why a node is slow, and which majorities need it. `group_count` says when groups should be larger.
+//! `overload` says which nodes refuse calls.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -36,6 +37,7 @@ mod groups;
 mod links;
 mod manager_zones;
 mod nodes;
+mod overload;
 mod panics;
 mod quotas;
 mod report;

@@ -12,7 +12,9 @@ use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::storage::NodeStorage;
 use crate::text::name_nodes;
-use crate::{balance, clocks, data, flags, group_count, groups, nodes, quotas, shard_count, space};
+use crate::{
+    balance, clocks, data, flags, group_count, groups, nodes, overload, quotas, shard_count, space,
+};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -48,6 +50,10 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     }
     let first = evidence.rate_start();
     findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
+    for overloaded in overload::check(evidence) {
+        findings.retain(|other| other.check != "failing-requests" || other.node != overloaded.node);
+        findings.push(overloaded);
+    }
     findings.sort_by_key(|finding| finding.severity);
     let forecast = Capacity::of(last);
     let measured = evidence.growth.as_ref().and_then(|growth| growth.balance.as_ref());
@@ -132,6 +138,7 @@ fn headline(verdict: Verdict, findings: &[Finding], cluster: &Cluster<'_>) -> St
     for finding in findings.iter().filter(|finding| finding.verdict == Verdict::Healthy) {
         match (finding.check, finding.node) {
             ("slow-node", Some(id)) => reasons.push(format!("node {id} is slow, or recently was")),
+            ("overloaded", Some(id)) => reasons.push(format!("node {id} is overloaded")),
             ("node-crashing", Some(id)) => reasons.push(format!("node {id} keeps crashing")),
             _ => {}
         }
@@ -200,7 +207,11 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
         (evidence.plan.is_none(), balance),
         (evidence.upgrade.is_none(), "unfinished upgrade (the manager did not report it)"),
         (
-            evidence.rate_start().is_none(),
+            evidence.rate_start().is_none() && evidence.is_overloaded(),
+            "CPU use and failing requests (the overloaded nodes replied too slowly)",
+        ),
+        (
+            evidence.rate_start().is_none() && !evidence.is_overloaded(),
             "CPU use and failing requests (they take three seconds to measure; run `kvctl doctor`)",
         ),
         (

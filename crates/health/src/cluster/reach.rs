@@ -38,6 +38,13 @@ impl Cluster<'_> {
         !self.nodes.contains_key(&node) && self.is_heard(node)
     }
 
+    /// Whether the group's replicas follow a leader that is running, but whose report is missing.
+    pub(crate) fn has_unseen_leader(&self, group: u64) -> bool {
+        let latest =
+            self.replicas_of(group).map(|(_, replica)| (replica.term, replica.leader)).max();
+        latest.and_then(|(_, leader)| leader).is_some_and(|node| self.is_out_of_reach(node))
+    }
+
     /// The nodes that have reported, or that another node hears.
     pub(crate) fn running_nodes(&self) -> impl Iterator<Item = u32> {
         let ids = self.table.nodes.iter().map(|info| info.id);

@@ -1,15 +1,16 @@
 //! `kvctl doctor`: looks for problems in the cluster, and says what to do about each.
 //!
 //! It applies the same rules as `status` ([`annulus_health`]), but watches for longer. It therefore ignores more short
-//! stalls, and can measure CPU use and failing requests.
+//! stalls, and can measure CPU use, failing requests and overload.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use annulus_client::Error;
-use annulus_health::{Advice, Evidence, Finding, NodeStorage, Report, Verdict, diagnose};
+use annulus_health::{Advice, Evidence, Finding, NodeStorage, Report, Sample, Verdict, diagnose};
 use annulus_text::units::human_bytes;
 use serde::Serialize;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::commands::observe::{Depth, MirrorView, Observer, mirrors};
 use crate::context::Context;
@@ -18,8 +19,8 @@ use crate::output::{Answer, Table, numbers};
 
 pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
-lag, slow nodes, slow or broken links, wrong clocks, low limits, full disks, expiring certificates, mixed
-versions and poor placement. It shows the age of the backup log, and warns if it has fallen behind.
+lag, overload, slow nodes, slow or broken links, wrong clocks, low limits, full disks, expiring certificates,
+mixed versions and poor placement. It shows the age of the backup log, and warns if it has fallen behind.
 It also advises when to add or drain a node, when sizes or loads are uneven, and when the shard count limits
 the cluster. Once the nodes have three days of history, it shows the growth per day and the days until the
 first disk is full. Idle nodes measure their disks with a few small writes; nothing else is changed.
@@ -38,6 +39,8 @@ See `kvctl --help` for the other codes.";
 const SAMPLES: usize = 4;
 /// An idle node probes its disk at most once a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1_050);
+/// An overloaded cluster answers slowly, and its operator needs the report soon.
+const OVERLOAD_TIME_LIMIT: Duration = Duration::from_millis(4_600);
 
 #[derive(Serialize)]
 struct View {
@@ -48,26 +51,20 @@ struct View {
 }
 
 pub async fn run(context: &Context) -> Result<Answer, Error> {
+    let overload_deadline = Instant::now() + OVERLOAD_TIME_LIMIT;
     let client = context.connect_for_bulk().await?;
     let observer =
         Observer::new(&client, Depth::Thorough, context.limit).across_partitions(context);
-    let mut evidence = Evidence::default();
-    evidence.samples.push(observer.sample().await?);
-    // A problem that appears meanwhile is watched for just as long.
-    for _ in 1..2 * SAMPLES {
-        if evidence.samples.len() == SAMPLES {
-            if !evidence.has_new_problem() {
-                break;
-            }
-            evidence.samples.remove(0);
+    let mut evidence = watch(|| Box::pin(observer.sample()), overload_deadline).await?;
+    let deadline = evidence.is_overloaded().then_some(overload_deadline);
+    let ask_manager = async {
+        observer.ask_manager(&mut evidence).await;
+        if evidence.overview().is_some() {
+            evidence.growth = observer.client().admin().growth().await.ok();
         }
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        evidence.samples.push(observer.sample().await?);
-    }
-    observer.ask_manager(&mut evidence).await;
-    if evidence.overview().is_some() {
-        evidence.growth = observer.client().admin().growth().await.ok();
-    }
+    };
+    // The report lists the checks that lack an answer.
+    let _ = until(deadline, Box::pin(ask_manager)).await;
     let mut report = diagnose(&evidence)?;
     if evidence.growth.is_none() {
         report.skipped.push(
@@ -76,15 +73,65 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
         );
     }
     let code = if report.findings.iter().any(Finding::is_problem) { exit::NO } else { exit::DONE };
+    let limit = deadline.map_or(context.limit, |deadline| {
+        context.limit.min(deadline.saturating_duration_since(Instant::now()))
+    });
     let mirrors =
-        mirrors(context, observer.client(), context.limit, report.verdict, &mut report.skipped)
-            .await;
+        mirrors(context, observer.client(), limit, report.verdict, &mut report.skipped).await;
     let answer = Answer::one(context.format, &View { report, mirrors }, |view| {
         let lines = view.mirrors.iter().flat_map(|it| ["  ", &it.text, "\n"]);
         let title = if view.mirrors.is_empty() { "" } else { "\nMirrors to this cluster:\n" };
         format!("{}{title}{}", text(&view.report), String::from_iter(lines))
     });
     Ok(Answer { code, ..answer })
+}
+
+/// Takes the samples. Once they show overload, it stops at `overload_deadline` with those that it has.
+async fn watch<F>(sample: impl Fn() -> F, overload_deadline: Instant) -> Result<Evidence, Error>
+where
+    F: Future<Output = Result<Sample, Error>>,
+{
+    let mut evidence = Evidence::default();
+    let started = Instant::now();
+    evidence.samples.push(sample().await?);
+    // The schedule leaves three seconds between the first sample and the last, which rates need.
+    let mut scheduled = Instant::now();
+    // A problem that appears meanwhile is watched for just as long.
+    for _ in 1..2 * SAMPLES {
+        let is_overloaded = evidence.is_overloaded();
+        if evidence.samples.len() == SAMPLES {
+            if is_overloaded || !evidence.has_new_problem() {
+                break;
+            }
+            evidence.samples.remove(0);
+        }
+        scheduled += SAMPLE_INTERVAL;
+        let due = if evidence.samples.len() == 1 && started.elapsed() >= SAMPLE_INTERVAL {
+            // It takes a second sample to tell whether overload has delayed the first.
+            Instant::now()
+        } else if is_overloaded {
+            scheduled
+        } else {
+            scheduled.max(Instant::now() + SAMPLE_INTERVAL)
+        };
+        let next = async {
+            sleep_until(due).await;
+            sample().await
+        };
+        match until(is_overloaded.then_some(overload_deadline), next).await {
+            Some(Ok(next)) => evidence.samples.push(next),
+            Some(Err(error)) if !is_overloaded => return Err(error),
+            Some(Err(_)) | None => break,
+        }
+    }
+    Ok(evidence)
+}
+
+async fn until<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+    match deadline {
+        Some(deadline) => timeout_at(deadline, work).await.ok(),
+        None => Some(work.await),
+    }
 }
 
 fn text(report: &Report) -> String {
@@ -148,9 +195,37 @@ fn storage_table(nodes: &[NodeStorage]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use annulus_health::{Sample, fixture};
+    use annulus_health::fixture;
+    use annulus_proto::v1;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn overloaded_cluster_with_slow_replies_is_reported_in_time() {
+        let started = Instant::now();
+        let sample = || async move {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            let uptime_ms = started.elapsed().as_millis() as u64;
+            let status = fixture::reply();
+            let writes = v1::RequestTotals {
+                requests: uptime_ms,
+                overloaded: uptime_ms,
+                ..Default::default()
+            };
+            let node = v1::NodeDiagnostics {
+                info: status.nodes[0].info.clone(),
+                uptime_ms,
+                writes: Some(writes),
+                ..Default::default()
+            };
+            let diagnostics = v1::DiagnosticsReply { nodes: vec![node], ..Default::default() };
+            Ok(Sample { status, diagnostics, ..Sample::default() })
+        };
+        let evidence = watch(sample, started + OVERLOAD_TIME_LIMIT).await.unwrap();
+        assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+        let shown = text(&diagnose(&evidence).unwrap());
+        assert!(shown.contains("warning: overloaded\n  Node 1 is overloaded"), "{shown}");
+    }
 
     #[test]
     fn report_lists_findings_with_their_actions_and_skipped_checks() {

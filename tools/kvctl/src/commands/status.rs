@@ -161,9 +161,13 @@ pub async fn shards(context: &Context, args: &Shards) -> Result<Answer, Error> {
 
 fn status_table(diagnosis: &Diagnosis) -> String {
     let status = &diagnosis.status;
+    // The figures come from the last sample alone, which a busy leader may have missed.
+    let has_finding = |check| diagnosis.findings.iter().any(|finding| finding.check == check);
+    let leader = if has_finding("no-leader") { "leader" } else { "a confirmed leader" };
     let manager = match status.manager.leader {
         Some(node) => format!("node {node} leads"),
-        None => "no leader".to_owned(),
+        None if has_finding("no-manager") => "no leader".to_owned(),
+        None => "no confirmed leader".to_owned(),
     };
     let moves = match status.paused {
         Some(true) => "paused",
@@ -179,10 +183,14 @@ fn status_table(diagnosis: &Diagnosis) -> String {
         ("table version", status.table_version.to_string()),
         ("manager", format!("{manager}, members {}", commas(&status.manager.members))),
         ("moves", moves.to_owned()),
-        ("groups", tally(groups.total, groups.no_leader, groups.healthy, groups.catching_up)),
+        (
+            "groups",
+            tally(groups.total, groups.no_leader, groups.healthy, groups.catching_up, leader),
+        ),
         (
             "shards",
-            tally(shards.total, shards.no_leader, shards.healthy, shards.catching_up) + &moving,
+            tally(shards.total, shards.no_leader, shards.healthy, shards.catching_up, leader)
+                + &moving,
         ),
         ("last backup", diagnosis.last_backup.text()),
         ("backup log", diagnosis.backup_log.text()),
@@ -214,10 +222,16 @@ fn status_table(diagnosis: &Diagnosis) -> String {
 }
 
 /// Summarizes groups or shards: availability first, then replication.
-fn tally(total: usize, no_leader: usize, healthy: usize, catching_up: usize) -> String {
+fn tally(
+    total: usize,
+    no_leader: usize,
+    healthy: usize,
+    catching_up: usize,
+    leader: &str,
+) -> String {
     let served = match no_leader {
         0 => format!("{total}, all with a leader"),
-        some => format!("{total}, {some} without leader"),
+        some => format!("{total}, {some} without {leader}"),
     };
     let replica = if catching_up > 0 { "an up-to-date replica" } else { "a replica" };
     match total - healthy {

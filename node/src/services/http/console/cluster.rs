@@ -9,7 +9,7 @@ use annulus_health::{GroupView, NodeView};
 use annulus_proto::v1;
 use serde::Serialize;
 
-use super::traffic::{Traffic, cpu_percent};
+use super::traffic::{Traffic, cpu_percent, refused_per_second};
 use crate::report::monitor::Assessment;
 
 #[derive(Serialize)]
@@ -51,6 +51,7 @@ pub(super) struct NodeRow {
     resident_bytes: Option<u64>,
     has_slow_disk: bool,
     traffic: Option<Traffic>,
+    refused_per_second: Option<f64>,
     /// By the id of the peer. Empty if the node did not respond.
     links: BTreeMap<u32, LinkCell>,
 }
@@ -168,6 +169,7 @@ impl Reports<'_> {
             sync_us: sync.map(|it| it.typical_us.max(it.pending_us)).filter(|us| *us > 0),
             has_slow_disk: measured.is_some_and(|it| it.has_slow_disk),
             traffic: measured.and_then(|now| Traffic::between(before, slice::from_ref(now))),
+            refused_per_second: measured.and_then(|now| refused_per_second(before, now)),
             links: status.iter().flat_map(|status| &status.peers).map(link_cell).collect(),
         })
     }

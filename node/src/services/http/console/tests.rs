@@ -1,6 +1,6 @@
 //! Tests of the console's pure parts. `tests/interop/console.py` tests the page in a browser.
 
-use super::traffic::{Rates, Traffic};
+use super::traffic::{Rates, Traffic, refused_per_second};
 use super::*;
 
 fn info(id: u32) -> v1::NodeInfo {
@@ -48,6 +48,19 @@ fn forwarded_call_counts_once() {
     let now = [reading(1, 2_000, 110, 70), reading(2, 2_000, 70, 0)];
     let Traffic { writes, .. } = Traffic::between(&before, &now).unwrap();
     assert_eq!(writes, Rates { per_second: 100.0, ..Rates::default() });
+}
+
+#[test]
+fn refused_calls_exclude_other_faults() {
+    let reading = |uptime_ms, faults, overloaded| v1::NodeDiagnostics {
+        info: Some(info(1)),
+        uptime_ms,
+        writes: Some(v1::RequestTotals { faults, overloaded, ..Default::default() }),
+        ..Default::default()
+    };
+    let before = [reading(1_000, 10, 10)];
+    assert_eq!(refused_per_second(&before, &reading(3_000, 900, 110)), Some(50.0));
+    assert_eq!(refused_per_second(&before, &reading(500, 0, 0)), None);
 }
 
 #[test]

@@ -32,6 +32,19 @@ pub(super) fn cpu_percent(
     Some(cpu_us as f64 / 10.0 / (now.uptime_ms - before.uptime_ms) as f64)
 }
 
+/// The calls per second that a node refused as overloaded between two readings. `None` if it has restarted.
+pub(super) fn refused_per_second(
+    before: &[v1::NodeDiagnostics],
+    now: &v1::NodeDiagnostics,
+) -> Option<f64> {
+    let before = before.iter().find(|it| it.info == now.info && it.uptime_ms < now.uptime_ms)?;
+    let total = |node: &v1::NodeDiagnostics| -> u64 {
+        node.reads.iter().chain(&node.writes).map(|totals| totals.overloaded).sum()
+    };
+    let refused = total(now).checked_sub(total(before))?;
+    Some(refused as f64 * 1_000.0 / (now.uptime_ms - before.uptime_ms) as f64)
+}
+
 type Readings<'a> = (&'a v1::NodeDiagnostics, &'a v1::NodeDiagnostics);
 
 impl Traffic {

@@ -1,0 +1,126 @@
+//! The rule about nodes that refuse calls because they have more work than they can finish.
+//!
+//! It needs only two replies of a node, a second apart, because an overloaded node may miss samples, and its leases may
+//! lapse for a moment. A node does not count refusals for a rate limit, a quota or a locked key as overload.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_proto::v1;
+
+use crate::capacity::{self, added_requests};
+use crate::evidence::Evidence;
+use crate::finding::Finding;
+
+/// The share of a node's requests that it may refuse.
+const MAX_REFUSED_PERCENT: u64 = 1;
+const MIN_PERIOD_MS: u64 = 1_000;
+const REMEDY: &str = "Send fewer calls, or add nodes or cores. If only some nodes refuse calls, look for a hot key \
+    with `kvctl hot`.";
+
+type Readings<'a> = (&'a v1::NodeDiagnostics, &'a v1::NodeDiagnostics);
+
+/// The first and the last reply of each node, if they are far enough apart.
+fn readings(evidence: &Evidence) -> BTreeMap<u32, Readings<'_>> {
+    let mut readings = BTreeMap::new();
+    for sample in evidence.older.iter().chain(&evidence.samples) {
+        for (id, node) in sample.all_measured() {
+            readings.entry(id).or_insert((node, node)).1 = node;
+        }
+    }
+    readings.retain(|_, (first, last)| last.uptime_ms >= first.uptime_ms + MIN_PERIOD_MS);
+    readings
+}
+
+/// The findings do not change the verdict, because the data is safe and the nodes keep serving.
+pub fn check(evidence: &Evidence) -> Vec<Finding> {
+    let readings = readings(evidence).into_iter();
+    readings.filter_map(|(id, (first, last))| refusals(id, first, last)).collect()
+}
+
+fn refusals(id: u32, first: &v1::NodeDiagnostics, last: &v1::NodeDiagnostics) -> Option<Finding> {
+    let refused = added_requests(first, last, |totals| totals.overloaded)?;
+    // A request may have begun before the period in which it is refused.
+    let requests = added_requests(first, last, |totals| totals.requests)?.max(refused);
+    if refused * 100 <= requests * MAX_REFUSED_PERCENT {
+        return None;
+    }
+    let elapsed_s = (last.uptime_ms - first.uptime_ms) / 1_000;
+    let problem = format!(
+        "Node {id} is overloaded: it refused {refused} of {requests} calls in the last {elapsed_s} s, and did not \
+            apply them."
+    );
+    Some(Finding::new("overloaded", Some(id), problem, REMEDY))
+}
+
+/// The nodes that refuse calls, or that fail them while their CPU is busy, as they do before refusals start.
+pub fn strained_nodes(evidence: &Evidence) -> BTreeSet<u32> {
+    let mut readings = readings(evidence);
+    readings.retain(|id, (first, last)| {
+        refusals(*id, first, last).is_some()
+            || capacity::is_busy(first, last)
+                && capacity::failing_requests(*id, first, last).is_some()
+    });
+    readings.into_keys().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{evidence, summary};
+    use crate::{Verdict, diagnose};
+
+    /// Node 2 gets 1,000 requests a second. Of those, `faults` fail, which includes the `overloaded` ones.
+    fn failing(faults: u64, overloaded: u64) -> Evidence {
+        evidence(3, |sample| {
+            let node = &mut sample.diagnostics.nodes[1];
+            let seconds = node.uptime_ms / 1_000;
+            node.writes = Some(v1::RequestTotals {
+                requests: 1_000 * seconds,
+                faults: faults * seconds,
+                overloaded: overloaded * seconds,
+                ..Default::default()
+            });
+        })
+    }
+
+    #[test]
+    fn only_refusals_for_too_much_work_are_overload() {
+        assert_eq!(summary(&failing(10, 10)), "");
+        assert_eq!(summary(&failing(11, 11)), "overloaded 2");
+        let rate_limited = failing(500, 0);
+        assert_eq!(summary(&rate_limited), "failing-requests 2");
+        assert!(!rate_limited.is_overloaded());
+    }
+
+    #[test]
+    fn leader_that_misses_the_samples_of_an_overloaded_cluster_is_not_missing() {
+        let verdict = |mut evidence: Evidence, followed: Option<u32>| {
+            for sample in &mut evidence.samples {
+                sample.status.nodes.remove(0);
+                sample.diagnostics.nodes.remove(0);
+                for node in &mut sample.status.nodes {
+                    node.replicas[0].leader = followed;
+                    node.peers = sample.diagnostics.nodes[0].peers.clone();
+                }
+            }
+            diagnose(&evidence).unwrap().verdict
+        };
+        assert_eq!(verdict(failing(500, 500), Some(1)), Verdict::Degraded);
+        assert_eq!(verdict(failing(500, 500), None), Verdict::Unavailable);
+        assert_eq!(verdict(failing(0, 0), Some(1)), Verdict::Unavailable);
+    }
+
+    #[test]
+    fn two_replies_name_the_node_and_the_remedy() {
+        let mut evidence = failing(500, 500);
+        evidence.samples.truncate(3);
+        evidence.samples[2].diagnostics.nodes.remove(1);
+        assert!(evidence.is_overloaded());
+        let report = diagnose(&evidence).unwrap();
+        assert_eq!(report.verdict, Verdict::Healthy);
+        assert!(report.headline.contains("; node 2 is overloaded."), "{}", report.headline);
+        let Finding { problem, action, .. } = &report.findings[0];
+        assert!(problem.contains("refused 500 of 1000 calls in the last 1 s"), "{problem}");
+        assert!(action.contains("add nodes"), "{action}");
+    }
+}
