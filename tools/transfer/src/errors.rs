@@ -6,8 +6,10 @@
 
 use std::fmt;
 use std::path::Path;
+use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
+use annulus_types::Limit;
 
 /// A failure of a local disk, an S3 bucket, or the Redis server that an import reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,6 +146,17 @@ pub fn file_error(path: &Path, why: &str) -> Error {
 /// Whether the storage refused access.
 pub fn is_denied(error: &Error) -> bool {
     matches!(StorageFailure::of(error), Some((StorageFailure::Denied, _)))
+}
+
+/// Whether a call was refused because the cluster has more writes than it can finish.
+pub fn is_overload(error: &Error) -> bool {
+    error.may_have_applied == MayHaveApplied::No
+        && matches!(error.limit(), Some(Limit::WriteQueue | Limit::Transactions))
+}
+
+/// How long the cluster has asked to wait before a retry.
+pub fn retry_after(error: &Error) -> Duration {
+    Duration::from_millis(error.retry_after_ms.into())
 }
 
 /// Whether a call to the cluster was not applied, for a reason that lies neither in the request nor in the caller.

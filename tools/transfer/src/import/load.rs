@@ -9,7 +9,8 @@
 //!
 //! When a put fails, the others in flight run to their end, and the failed ones are repeated one at a time. This slows
 //! the import down to a rate limit. It stops only if a put fails on its own. A put with an unknown outcome is repeated
-//! only after its shard has ruled it out, so that it can neither arrive late nor find its own key.
+//! only after its shard has ruled it out, so that it can neither arrive late nor find its own key. An overloaded cluster
+//! can refuse the whole window and answers slowly, so its refusals are first repeated a few at a time.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -18,14 +19,16 @@ use annulus_client::{Client, Error, ErrorKind, MayHaveApplied, OpIdText, OpState
 use annulus_types::limits::MAX_DEADLINE;
 use annulus_types::{Revision, ShardId};
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesOrdered;
 use tokio::sync::{mpsc, watch};
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::failure::Failure;
 use super::neighbours::Neighbours;
 use super::source::{Source, Summary};
+use crate::errors::{is_overload, retry_after};
 use crate::quotas::{is_refusal, refused_midway};
 use crate::record::Record;
 
@@ -38,6 +41,8 @@ const SHARED_QUEUE_DELAY: Duration = Duration::from_millis(2);
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// An import stops if the cluster refuses a single put as overloaded for this long, or for a longer timeout.
 const OVERLOAD_PATIENCE: Duration = Duration::from_secs(60);
+/// The puts in flight after a refusal for overload. A node prefers callers with so few.
+const OVERLOAD_PUTS: usize = 16;
 
 /// Records in input order, with their numbers.
 pub type Batch = Vec<(u64, Record)>;
@@ -190,6 +195,7 @@ impl<S: Store> Loader<'_, S> {
             } else {
                 let mut ended = vec![done];
                 ended.extend(puts.by_ref().collect::<Vec<_>>().await);
+                self.repeat_overloaded(&mut ended).await;
                 self.finish_one_by_one(ended, resumed, progress).await?;
                 keys_in_flight.clear();
                 (bytes_in_flight, window) = (0, MIN_WINDOW_BYTES);
@@ -205,6 +211,31 @@ impl<S: Store> Loader<'_, S> {
         }
     }
 
+    /// Tries each put again that was refused for overload, for as long as some succeed.
+    async fn repeat_overloaded(&self, ended: &mut [Attempt]) {
+        let mut refused: Vec<&mut Attempt> = ended
+            .iter_mut()
+            .filter(|attempt| attempt.result.as_ref().is_err_and(is_overload))
+            .collect();
+        let errors = refused.iter().filter_map(|attempt| attempt.result.as_ref().err());
+        let Some(pause) = errors.map(retry_after).max() else { return };
+        sleep(pause).await;
+        for attempts in refused.chunks_mut(OVERLOAD_PUTS) {
+            let mut puts = Vec::new();
+            for attempt in &*attempts {
+                puts.push(self.put(&attempt.record));
+            }
+            let results = join_all(puts).await;
+            let has_progress = results.iter().any(Result::is_ok);
+            for (attempt, result) in attempts.iter_mut().zip(results) {
+                attempt.result = result;
+            }
+            if !has_progress {
+                return;
+            }
+        }
+    }
+
     /// `resumed` is the number of keys that earlier runs have changed.
     async fn finish_one_by_one(
         &self,
@@ -216,9 +247,10 @@ impl<S: Store> Loader<'_, S> {
         let all_refused = ended.iter().all(|it| it.result.as_ref().is_err_and(is_refused));
         let all_known = ended.iter().all(|it| it.result.as_ref().err().is_none_or(is_refused));
         let any_created = ended.iter().any(|it| matches!(it.result, Ok(Some(_))));
+        let ended_at = Instant::now();
         for attempt in ended {
             let result = match &attempt.result {
-                Err(error) => self.repeat(&attempt.record, error.clone()).await,
+                Err(error) => self.repeat(&attempt.record, error.clone(), ended_at).await,
                 Ok(stored) => Ok(stored.is_some()),
             };
             match result {
@@ -239,15 +271,26 @@ impl<S: Store> Loader<'_, S> {
         Ok(())
     }
 
-    /// Tries a put again that failed with `error`. Other clients may compete for the same limit, so an overload gets
-    /// more than one try.
-    async fn repeat(&self, record: &Record, mut error: Error) -> Result<bool, Error> {
+    /// Tries a put again that failed with `error` at `failed_at`. Other clients may compete for the same limit, so an
+    /// overload gets more than one try, and so do the timeouts that follow it.
+    async fn repeat(
+        &self,
+        record: &Record,
+        mut error: Error,
+        mut failed_at: Instant,
+    ) -> Result<bool, Error> {
         let started = Instant::now();
-        let may_wait = |error: &Error| {
-            error.kind == ErrorKind::Overloaded
-                && started.elapsed() < OVERLOAD_PATIENCE.max(self.timeout)
+        let mut was_overloaded = false;
+        let mut may_wait = |error: &Error| {
+            was_overloaded |= error.kind == ErrorKind::Overloaded;
+            let is_load = matches!(
+                error.kind,
+                ErrorKind::Overloaded
+                    | ErrorKind::DeadlineExceeded { .. }
+                    | ErrorKind::OutcomeUnknown
+            );
+            was_overloaded && is_load && started.elapsed() < OVERLOAD_PATIENCE.max(self.timeout)
         };
-        let pause = |error: &Error| sleep(Duration::from_millis(error.retry_after_ms.into()));
         let mut is_first = true;
         loop {
             if error.may_have_applied != MayHaveApplied::No {
@@ -258,20 +301,22 @@ impl<S: Store> Loader<'_, S> {
                     // The put can no longer arrive, but it may have created the key.
                     Ok(OpState::Settled | OpState::Ended) if !self.if_absent => {}
                     Err(problem) if may_wait(&problem) => {
-                        pause(&problem).await;
+                        sleep(retry_after(&problem)).await;
                         continue;
                     }
                     _ => return Err(error),
                 }
             }
-            if !std::mem::take(&mut is_first) && !may_wait(&error) {
+            if !may_wait(&error) && !is_first {
                 return Err(error);
             }
-            pause(&error).await;
+            is_first = false;
+            sleep_until(failed_at + retry_after(&error)).await;
             match self.put(record).await {
                 Err(next) => error = next,
                 Ok(stored) => return Ok(stored.is_some()),
             }
+            failed_at = Instant::now();
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Collects writes, and commits them to the target in one transaction with the marker.
 //!
-//! A full prefix of the target refuses the whole transaction, so the writer waits and skips nothing.
+//! A full prefix or an overloaded node of the target refuses the whole transaction, so the writer waits and skips
+//! nothing.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 
 use super::marker::{self, Marker};
 use super::{Failure, Mirror, RETRY_DELAY, at_target};
+use crate::errors::{is_overload, retry_after};
 use crate::fenced::{FencedWriter, Write, fits};
 use crate::quotas;
 
@@ -54,7 +56,7 @@ impl<'a> Writer<'a> {
         self.changes += unit.len() as u64;
         if !fits(unit.len(), bytes) {
             // Only a batch of the source can be this large. A restart may repeat it, but nothing before it.
-            let mut wait = QuotaWait::new(self.mirror);
+            let mut wait = RefusalWait::new(self.mirror);
             while wait.must_repeat(self.fenced.write_batch(unit.clone()).await).await? {}
             return Ok(());
         }
@@ -77,7 +79,7 @@ impl<'a> Writer<'a> {
         let is_whole = self.marker.is_whole();
         self.marker.as_of_ms = self.marker.as_of_ms.filter(|_| is_whole);
         let writes: Vec<Write> = std::mem::take(&mut self.writes).into_values().collect();
-        let mut wait = QuotaWait::new(self.mirror);
+        let mut wait = RefusalWait::new(self.mirror);
         while wait.must_repeat(self.fenced.commit(self.marker.encode(), &writes, &[]).await).await?
         {
         }
@@ -91,24 +93,24 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Repeats one write while the target's quota refuses it, and reports that as the mirror's problem.
-struct QuotaWait<'a> {
+/// Repeats one write while the target refuses it for a quota or overload, and reports that as the mirror's problem.
+struct RefusalWait<'a> {
     mirror: &'a Mirror,
     has_waited: bool,
 }
 
-impl<'a> QuotaWait<'a> {
+impl<'a> RefusalWait<'a> {
     fn new(mirror: &'a Mirror) -> Self {
         Self { mirror, has_waited: false }
     }
 
     async fn must_repeat(&mut self, result: Result<(), Error>) -> Result<bool, Failure> {
         match result {
-            Err(error) if quotas::is_refusal(&error) => {
-                let problem = Some(format!("the target refuses writes: {}", error.kind));
+            Err(error) if quotas::is_refusal(&error) || is_overload(&error) => {
+                let problem = Some(format!("the target refuses writes: {error}"));
                 self.mirror.status.send_modify(|status| status.problem = problem);
                 self.has_waited = true;
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(retry_after(&error).max(RETRY_DELAY)).await;
                 Ok(true)
             }
             Err(error) => Err(at_target(error)),

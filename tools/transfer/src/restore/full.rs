@@ -227,7 +227,7 @@ async fn load(job: &Job<'_>, tail: &Tail<'_>) -> Result<Contents, Error> {
             0 => put,
             ttl_ms => put.ttl(Duration::from_millis(ttl_ms)),
         };
-        retry(limit, |_| put.clone()).await.map(drop)
+        pace::write(&job.connection.client, limit, || put.clone()).await
     })
     .await
 }

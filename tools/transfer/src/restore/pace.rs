@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use annulus_client::{Error, ErrorKind};
+use annulus_client::{Client, Error, ErrorKind, MayHaveApplied, OpState};
 use annulus_types::limits::MAX_DEADLINE;
 use annulus_types::reserved::RESTORE_MARKER;
 use futures_util::stream::BoxStream;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backup::reader::Reader;
 use crate::backup::record::{Contents, Record};
-use crate::errors::is_unavailable;
+use crate::errors::{is_unavailable, retry_after};
 use crate::mirror::is_local;
 
 const MIN_CALLS_IN_FLIGHT: usize = 16;
@@ -26,6 +26,7 @@ const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
 const MAX_ATTEMPTS: u32 = 3;
 /// How long one call may be refused as overloaded, unless `--timeout` is longer.
 const OVERLOAD_PATIENCE: Duration = Duration::from_secs(600);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
 
 /// Repeats `call` while the cluster is overloaded or briefly unavailable. Its argument is the deadline for each of its
 /// requests: `limit`, or a longer one under a rate limit, where the requests wait for each other.
@@ -34,19 +35,58 @@ where
     F: IntoFuture<Output = Result<T, Error>>,
 {
     let (started, mut deadline, mut attempts) = (Instant::now(), limit, 1);
+    let mut was_overloaded = false;
     loop {
         let error = match call(deadline).await {
             Err(error) if is_unavailable(&error) => error,
             done => return done,
         };
-        if error.kind == ErrorKind::Overloaded && started.elapsed() < OVERLOAD_PATIENCE.max(limit) {
+        was_overloaded |= error.kind == ErrorKind::Overloaded;
+        // An overloaded cluster also lets some calls time out.
+        let is_load =
+            matches!(error.kind, ErrorKind::Overloaded | ErrorKind::DeadlineExceeded { .. });
+        if was_overloaded && is_load && started.elapsed() < OVERLOAD_PATIENCE.max(limit) {
             deadline = MAX_DEADLINE;
         } else if attempts < MAX_ATTEMPTS {
             attempts += 1;
         } else {
             return Err(error);
         }
-        sleep(Duration::from_millis(error.retry_after_ms.clamp(20, 1_000).into())).await;
+        sleep(retry_after(&error).max(MIN_PAUSE)).await;
+    }
+}
+
+/// Like [`retry`], for a write whose result does not matter. It looks up an unknown outcome, which a deep queue in the
+/// cluster can cause.
+pub async fn write<T, W>(
+    client: &Client,
+    limit: Duration,
+    call: impl Fn() -> W,
+) -> Result<(), Error>
+where
+    W: IntoFuture<Output = Result<T, Error>>,
+{
+    retry(limit, |_| {
+        let writing = call().into_future();
+        async move {
+            let Some(error) = writing.await.err() else { return Ok(()) };
+            let Some(op) = error.op else { return Err(error) };
+            let report = Box::pin(client.op_status(op).into_future()).await;
+            resolve(error, report.ok().map(|report| report.state))
+        }
+    })
+    .await
+}
+
+/// The result of a write that ended with `error`, given the `state` that its shard reports.
+fn resolve(error: Error, state: Option<OpState>) -> Result<(), Error> {
+    match state {
+        Some(OpState::Applied) => Ok(()),
+        Some(OpState::NotApplied) if error.may_have_applied == MayHaveApplied::Unknown => {
+            let stage = "waiting for the write".to_owned();
+            Err(Error::refused(ErrorKind::DeadlineExceeded { stage }))
+        }
+        _ => Err(error),
     }
 }
 
@@ -140,6 +180,27 @@ mod tests {
         };
         retry(OVERLOAD_PATIENCE * 2, call).await.unwrap_err();
         assert!(started.elapsed() >= OVERLOAD_PATIENCE * 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusal_is_followed_by_its_whole_pause_and_excuses_timeouts() {
+        let mut errors =
+            vec![Error::refused(ErrorKind::DeadlineExceeded { stage: String::new() }); 5];
+        errors.push(Error { retry_after_ms: 3_000, ..Error::refused(ErrorKind::Overloaded) });
+        let started = Instant::now();
+        let call = |_| std::future::ready(errors.pop().map_or(Ok(()), Err));
+        retry(Duration::from_secs(5), call).await.unwrap();
+        assert_eq!(started.elapsed().as_secs(), 3);
+    }
+
+    #[test]
+    fn unknown_outcome_may_be_repeated_only_once_its_shard_has_ruled_it_out() {
+        let resolved = |state| resolve(Error::unknown(ErrorKind::OutcomeUnknown), state);
+        assert_eq!(resolved(Some(OpState::Applied)), Ok(()));
+        assert!(is_unavailable(&resolved(Some(OpState::NotApplied)).unwrap_err()));
+        for state in [None, Some(OpState::Ended)] {
+            assert!(!is_unavailable(&resolved(state).unwrap_err()), "{state:?}");
+        }
     }
 
     #[tokio::test]

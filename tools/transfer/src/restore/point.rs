@@ -9,7 +9,7 @@ use annulus_runtime::Clock;
 use futures_util::{StreamExt, stream};
 
 use super::job::Job;
-use super::pace::{self, retry};
+use super::pace;
 use super::replay::{Replay, base_mark, record_ttl_ms};
 use crate::backup::Identities;
 use crate::backup::catalog::Chain;
@@ -102,11 +102,11 @@ impl<'a> Tail<'a> {
         let apply = move |write: Write| async move {
             meter.advance(1);
             let Some((value, ttl)) = write.at(Clock::real().boot()) else {
-                return retry(limit, |_| client.delete(write.key.clone())).await.map(drop);
+                return pace::write(client, limit, || client.delete(write.key.clone())).await;
             };
             let put = client.put(write.key, value);
             let put = if let Some(ttl) = ttl { put.ttl(ttl) } else { put };
-            retry(limit, |_| put.clone()).await.map(drop)
+            pace::write(client, limit, || put.clone()).await
         };
         let sized = |write: Write| {
             let size_bytes = write.size_bytes();

@@ -198,10 +198,10 @@ async fn pass(
                 let cas = job.connection.client.cas(key.clone(), expected, value.clone());
                 let cas = if let Some(ttl) = ttl { cas.ttl(ttl) } else { cas };
                 let writing = in_flight.read().await;
-                let result = retry(limit, |_| cas.clone()).await;
+                let result = pace::write(&job.connection.client, limit, || cas.clone()).await;
                 drop(writing);
                 match result {
-                    Ok(_) => break count,
+                    Ok(()) => break count,
                     Err(Error { kind: ErrorKind::PreconditionFailed { .. }, .. }) => {}
                     Err(error) if is_refusal(&error) => {
                         // The counts are exact once the other writes have ended.

@@ -1,10 +1,10 @@
 //! The loader against a store that refuses puts, loses their replies, and applies them late.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use annulus_client::ClusterId;
-use annulus_types::Token;
+use annulus_types::{Limit, Token};
 use bytes::Bytes;
 
 use super::*;
@@ -155,6 +155,59 @@ async fn overload_is_waited_out_for_the_whole_timeout() {
         Overloaded(Error { retry_after_ms: 1_000, ..Error::refused(ErrorKind::Overloaded) });
     let loader = Loader { store: &store, if_absent: false, timeout: OVERLOAD_PATIENCE * 2 };
     let started = Instant::now();
-    loader.repeat(&records(1)[0], store.0.clone()).await.unwrap_err();
+    loader.repeat(&records(1)[0], store.0.clone(), started).await.unwrap_err();
     assert!(started.elapsed() >= loader.timeout);
+}
+
+/// Answers after 100 ms. It fails with its scripted `errors` first, and refuses the puts beyond 32 in flight.
+#[derive(Default)]
+struct Busy {
+    errors: RefCell<VecDeque<Error>>,
+    in_flight: Cell<usize>,
+}
+
+fn overloaded() -> Error {
+    annulus_types::Error::overloaded(Limit::WriteQueue, 3_000).into()
+}
+
+impl Store for Busy {
+    async fn write(&self, _: Record, _: bool) -> Result<Stored, Error> {
+        let others = self.in_flight.replace(self.in_flight.get() + 1);
+        sleep(Duration::from_millis(100)).await;
+        self.in_flight.set(self.in_flight.get() - 1);
+        match self.errors.borrow_mut().pop_front() {
+            Some(error) => Err(error),
+            None if others >= 32 => Err(overloaded()),
+            None => Ok((ShardId(1), Revision(1))),
+        }
+    }
+
+    async fn status(&self, _: OpIdText) -> Result<OpState, Error> {
+        Ok(OpState::NotApplied)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_window_waits_once_and_is_repeated_a_few_puts_at_a_time() {
+    let record = |key: u64| Record { key: key.to_string().into(), value: Bytes::new(), ttl: None };
+    let (sender, batches) = mpsc::channel(1);
+    sender.try_send((0..64).map(|number| (number, record(number))).collect()).unwrap();
+    drop(sender);
+    let (progress, watched) = watch::channel(Progress::default());
+    let loader = Loader { store: &Busy::default(), if_absent: false, timeout: OVERLOAD_PATIENCE };
+    let started = Instant::now();
+    loader.put_all(batches, &progress).await.unwrap();
+    assert_eq!(watched.borrow().created, 64);
+    assert_eq!(started.elapsed().as_secs(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeouts_are_waited_out_only_after_a_refusal() {
+    let late = Error::refused(ErrorKind::DeadlineExceeded { stage: String::new() });
+    for (first, succeeds) in [(overloaded(), true), (late.clone(), false)] {
+        let store = Busy { errors: RefCell::new(vec![late.clone(); 3].into()), ..Busy::default() };
+        let loader = Loader { store: &store, if_absent: false, timeout: OVERLOAD_PATIENCE };
+        let result = loader.repeat(&records(1)[0], first.clone(), Instant::now()).await;
+        assert_eq!(result.is_ok(), succeeds, "after {first}");
+    }
 }
