@@ -207,6 +207,9 @@ fn code_of(kind: &ErrorKind) -> Code {
 /// The type URL of our detail inside a `google.rpc.Status`.
 const DETAIL_TYPE: &str = "type.googleapis.com/annulus.v1.ErrorDetail";
 
+/// The trailer whose delay replaces the backoff of a gRPC library's retry policy.
+const RETRY_PUSHBACK: &str = "grpc-retry-pushback-ms";
+
 /// Encodes `error` for third-party clients. Their gRPC libraries accept only a `google.rpc.Status` in the details.
 #[must_use]
 pub fn standard_status_of(error: &Error) -> Status {
@@ -227,7 +230,11 @@ pub fn standard_status_with(error: &Error, message: String) -> Status {
     let detail = prost_types::Any { type_url: DETAIL_TYPE.to_owned(), value: detail };
     let status =
         tonic_types::Status { code: code.into(), message: message.clone(), details: vec![detail] };
-    Status::with_details(code, message, status.encode_to_vec().into())
+    let mut status = Status::with_details(code, message, status.encode_to_vec().into());
+    if error.kind == ErrorKind::Overloaded && error.retry_after_ms > 0 {
+        status.metadata_mut().insert(RETRY_PUSHBACK, error.retry_after_ms.into());
+    }
+    status
 }
 
 /// Encodes `error` for the Annulus client library and for other nodes.

@@ -180,6 +180,15 @@ fn overloaded_error_names_a_limit_only_if_its_sender_did() {
 }
 
 #[test]
+fn refusal_tells_a_stock_retry_policy_how_long_to_wait() {
+    let error = Error::overloaded(annulus_types::Limit::WriteQueue, 2_002);
+    let status = standard_status_of(&error);
+    assert_eq!(status.code(), tonic::Code::ResourceExhausted);
+    assert_eq!(status.metadata().get("grpc-retry-pushback-ms").unwrap(), "2002");
+    assert!(standard_status_of(&Error::refused(ErrorKind::DiskFull)).metadata().is_empty());
+}
+
+#[test]
 fn errors_map_to_at_most_nine_grpc_codes() {
     let codes: BTreeSet<i32> = every_error_kind()
         .into_iter()

@@ -160,6 +160,13 @@ mod tests {
     }
 
     #[test]
+    fn overload_may_be_repeated_and_names_its_limit() {
+        let limit = annulus_types::Limit::WriteQueue;
+        let reply = failure(annulus_types::Error::overloaded(limit, 3_000));
+        assert_eq!(reply, format!("TRYAGAIN {limit}"));
+    }
+
+    #[test]
     fn encoding_follows_the_protocol_and_text_cannot_end_a_line() {
         let reply = Reply::Map(vec![Reply::Error("a\r\n+OK".to_owned()), Reply::Null]);
         let encode = |is_resp3| {

@@ -122,6 +122,20 @@ fn an_unknown_outcome_never_gets_the_status_of_a_refusal() {
 }
 
 #[tokio::test]
+async fn overload_says_that_nothing_was_applied_and_how_long_to_wait() {
+    let error = Error::overloaded(annulus_types::Limit::WriteQueue, 2_502);
+    let (head, body) = Failure::from(error).into_response().into_parts();
+    assert_eq!(head.status.as_u16(), 429);
+    assert_eq!(head.headers["retry-after"], "3");
+    let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+    let json: Value = serde_json::from_slice(&body).unwrap();
+    assert_eq!(json["kind"], "Overloaded");
+    assert_eq!(json["limit"], "write_queue");
+    assert_eq!(json["may_have_applied"], "no");
+    assert_eq!(json["retry_after_ms"], 2_502);
+}
+
+#[tokio::test]
 async fn with_a_request_id_only_a_stored_outcome_or_invalid_input_is_not_applied() {
     for (error, status, applied) in [
         (Error::refused(ErrorKind::NoQuorum), 503, "unknown"),
