@@ -40,10 +40,6 @@ fn cpu_percent(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> Opt
     Some(percent(after.cpu_us.checked_sub(before.cpu_us)?, allowed_us))
 }
 
-pub fn is_busy(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> bool {
-    cpu_percent(before, after).is_some_and(|used| used >= BUSY_PERCENT)
-}
-
 /// The increase of a counter of reads and writes between two samples of a node. `None` if it has restarted.
 pub fn added_requests(
     before: &v1::NodeDiagnostics,
@@ -74,7 +70,8 @@ fn requests_per_second(first: &Sample, last: &Sample) -> Option<f64> {
 
 pub fn check(first: &Sample, last: &Sample) -> Vec<Finding> {
     let failing = |(id, node)| failing_requests(id, first.measured(id)?, node);
-    let mut findings = busy_nodes(first, last);
+    let busy = |(id, node)| busy_node(id, first.measured(id)?, node);
+    let mut findings: Vec<Finding> = last.all_measured().filter_map(busy).collect();
     if has_same_leaders(first, last) {
         findings.extend(last.all_measured().filter_map(failing));
     }
@@ -110,16 +107,16 @@ pub fn failing_requests(
     })
 }
 
-fn busy_nodes(first: &Sample, last: &Sample) -> Vec<Finding> {
-    let busy = |(id, node): (u32, &v1::NodeDiagnostics)| {
-        let used = recent_cpu_percent(first, last, id).filter(|used| *used >= BUSY_PERCENT)?;
-        let cores = f64::from(millicores(node)) / 1e3;
-        let problem = format!("Node {id} uses {used}% of its CPU time (cores: {cores}).");
-        let action =
-            "Look for a hot key with `kvctl hot`. If the load is even, add cores or nodes.";
-        Some(Finding::new("busy-node", Some(id), problem, action))
-    };
-    last.all_measured().filter_map(busy).collect()
+pub fn busy_node(
+    id: u32,
+    before: &v1::NodeDiagnostics,
+    after: &v1::NodeDiagnostics,
+) -> Option<Finding> {
+    let used = cpu_percent(before, after).filter(|used| *used >= BUSY_PERCENT)?;
+    let cores = f64::from(millicores(after)) / 1e3;
+    let problem = format!("Node {id} uses {used}% of its CPU time (cores: {cores}).");
+    let action = "Look for a hot key with `kvctl hot`. If the load is even, add cores or nodes.";
+    Some(Finding::new("busy-node", Some(id), problem, action))
 }
 
 pub fn advise(

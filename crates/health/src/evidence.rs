@@ -82,7 +82,7 @@ impl Evidence {
     /// Whether a node has more work than it can finish. Every further request to the cluster may then be slow.
     #[must_use]
     pub fn is_overloaded(&self) -> bool {
-        !overload::strained_nodes(self).is_empty()
+        !overload::check(self).is_empty() || !overload::busy_and_failing(self).is_empty()
     }
 
     /// The latest sample, indexed. Fails with `NotReady` if there is no cluster yet.

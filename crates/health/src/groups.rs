@@ -133,10 +133,12 @@ fn was_led_recently(sample: &Sample, group: u64) -> bool {
     bounds_us.any(|us| u128::from(us) < GRACE.as_micros())
 }
 
-/// An overloaded node can miss every sample while it holds its leases, so its missing report proves no missing leader.
+/// An overloaded leader renews its lease late and replies late, so a few samples can all miss the lease or the reply.
 pub fn doubt_unseen_leaders(sample: &Sample, cluster: &Cluster<'_>, findings: &mut [Finding]) {
     let may_be_led = |group: &u64| {
-        let is_led = cluster.has_unseen_leader(*group) || was_led_recently(sample, *group);
+        let is_led = cluster.has_intact_leader(*group)
+            || cluster.has_unseen_leader(*group)
+            || was_led_recently(sample, *group);
         is_led && !cluster.mostly_corrupt_groups().contains(group)
     };
     for finding in findings.iter_mut().filter(|finding| finding.can_be_brief) {

@@ -3,7 +3,7 @@
 //! It needs only two replies of a node, a second apart, because an overloaded node may miss samples, and its leases may
 //! lapse for a moment. A node does not count refusals for a rate limit, a quota or a locked key as overload.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use annulus_proto::v1;
 
@@ -52,15 +52,14 @@ fn refusals(id: u32, first: &v1::NodeDiagnostics, last: &v1::NodeDiagnostics) ->
     Some(Finding::new("overloaded", Some(id), problem, REMEDY))
 }
 
-/// The nodes that refuse calls, or that fail them while their CPU is busy, as they do before refusals start.
-pub fn strained_nodes(evidence: &Evidence) -> BTreeSet<u32> {
+/// The nodes that fail calls while their CPU is busy, as they do before refusals start, and with older releases.
+pub fn busy_and_failing(evidence: &Evidence) -> Vec<Finding> {
     let mut readings = readings(evidence);
-    readings.retain(|id, (first, last)| {
-        refusals(*id, first, last).is_some()
-            || capacity::is_busy(first, last)
-                && capacity::failing_requests(*id, first, last).is_some()
-    });
-    readings.into_keys().collect()
+    readings.retain(|id, (first, last)| capacity::failing_requests(*id, first, last).is_some());
+    readings
+        .into_iter()
+        .filter_map(|(id, (first, last))| capacity::busy_node(id, first, last))
+        .collect()
 }
 
 #[cfg(test)]
@@ -108,6 +107,24 @@ mod tests {
         assert_eq!(verdict(failing(500, 500), Some(1)), Verdict::Degraded);
         assert_eq!(verdict(failing(500, 500), None), Verdict::Unavailable);
         assert_eq!(verdict(failing(0, 0), Some(1)), Verdict::Unavailable);
+    }
+
+    #[test]
+    fn leases_that_lapse_under_overload_are_no_missing_leaders() {
+        let mut evidence = failing(500, 500);
+        for sample in &mut evidence.samples {
+            sample.status.nodes[0].replicas[0].gate_open = false;
+        }
+        assert_eq!(summary(&evidence), "overloaded 2");
+    }
+
+    #[test]
+    fn busy_node_that_lets_calls_time_out_is_reported_after_two_samples() {
+        let mut evidence = failing(500, 0);
+        evidence.samples.truncate(2);
+        evidence.samples[1].diagnostics.nodes[1].cpu_us = 2_000_000;
+        assert!(evidence.is_overloaded());
+        assert_eq!(summary(&evidence), "busy-node 2");
     }
 
     #[test]

@@ -49,7 +49,10 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
         findings.extend(backup_log.finding());
     }
     let first = evidence.rate_start();
-    findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
+    findings.extend(match first {
+        Some(first) => capacity::check(first, last),
+        None => overload::busy_and_failing(evidence),
+    });
     for overloaded in overload::check(evidence) {
         findings.retain(|other| other.check != "failing-requests" || other.node != overloaded.node);
         findings.push(overloaded);
@@ -208,7 +211,7 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
         (evidence.upgrade.is_none(), "unfinished upgrade (the manager did not report it)"),
         (
             evidence.rate_start().is_none() && evidence.is_overloaded(),
-            "CPU use and failing requests (the overloaded nodes replied too slowly)",
+            "CPU use and failing requests over three seconds (the overloaded nodes replied too slowly)",
         ),
         (
             evidence.rate_start().is_none() && !evidence.is_overloaded(),
