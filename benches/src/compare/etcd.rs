@@ -4,8 +4,8 @@
 //! The few messages needed are declared here, with the field numbers of etcd's `rpc.proto` and `kv.proto`.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use annulus_client::{KeyRange, MayHaveApplied};
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
@@ -402,9 +402,13 @@ impl Etcd {
 
     /// Connects to the current leader.
     pub async fn leader(&self) -> Result<Leader> {
-        let find = || leader_of(&self.addrs);
-        wait_until("etcd has a leader", START_TIMEOUT, || async { find().await.is_some() }).await?;
-        let leader = find().await.context("etcd lost its leader right after the election")?;
+        // The first answer is kept, because members under a CPU quota may hold several elections while they start.
+        let found = OnceLock::new();
+        wait_until("etcd has a leader", START_TIMEOUT, || async {
+            leader_of(&self.addrs).await.is_some_and(|leader| found.set(leader.clone()).is_ok())
+        })
+        .await?;
+        let leader = found.get().context("etcd has no leader")?;
         Leader::connect(&vec![leader.clone(); CONNECTIONS]).await
     }
 
