@@ -57,6 +57,19 @@ impl Routes {
         Ok(Self { addrs: table.nodes.iter().map(|node| node.addr.clone()).collect(), addr_indexes })
     }
 
+    /// Spreads the keys of each server over several connections to it.
+    pub fn with_connections(self, connections: usize) -> Self {
+        let mut addrs = Vec::new();
+        for addr in &self.addrs {
+            addrs.extend(vec![addr.clone(); connections]);
+        }
+        let mut addr_indexes = self.addr_indexes;
+        for (slice, index) in addr_indexes.iter_mut().enumerate() {
+            *index = *index * connections + slice % connections;
+        }
+        Self { addrs, addr_indexes }
+    }
+
     /// The fraction of the keys that each server gets.
     pub fn shares(&self) -> Vec<f64> {
         let slices = |server| self.addr_indexes.iter().filter(|it| **it == server).count();

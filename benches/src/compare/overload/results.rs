@@ -128,6 +128,8 @@ impl Case {
 pub struct Refusal {
     put_us: f64,
     refusal_us: f64,
+    /// The upper bound, which charges the refusals with all the CPU time of the flood.
+    max_refusal_us: f64,
     closed_loop: Counters,
     flood: Counters,
 }
@@ -141,7 +143,10 @@ impl Refusal {
         }
         let put_us = ratio(closed_loop.cpu_us, closed_loop.log_operations)?;
         let refusal_us = (flood.cpu_us - flood.log_operations * put_us) / flood.refusals;
-        Some(Self { put_us, refusal_us, closed_loop, flood })
+        // A flood has larger log entries, which make its puts cheaper, so the rest can be negative.
+        let refusal_us = refusal_us.max(0.0);
+        let max_refusal_us = flood.cpu_us / flood.refusals;
+        Some(Self { put_us, refusal_us, max_refusal_us, closed_loop, flood })
     }
 }
 
@@ -194,12 +199,13 @@ impl fmt::Display for Results {
                  but at most half."
             )?;
         }
-        if let Some(Refusal { put_us, refusal_us, flood, .. }) = &self.refusal {
+        if let Some(Refusal { put_us, refusal_us, max_refusal_us, flood, .. }) = &self.refusal {
             writeln!(
                 f,
-                "A refused put takes {refusal_us:.2} µs of CPU time, or {:.1} % of the {put_us:.1} µs of a served \
-                 one ({} refused, {} in the log).",
+                "A refused put takes about {refusal_us:.2} µs of CPU time, or {:.1} % of the {put_us:.1} µs of a \
+                 served one, and at most {:.1} % ({} refused, {} in the log).",
                 refusal_us * 100.0 / put_us,
+                max_refusal_us * 100.0 / put_us,
                 thousands(flood.refusals),
                 thousands(flood.log_operations)
             )?;
@@ -223,6 +229,7 @@ mod tests {
         let flood = Counters { log_operations: 60.0, refusals: 4_000.0, ..closed_loop };
         let refusal = Refusal::estimate(closed_loop, flood).unwrap();
         assert_eq!((refusal.put_us, refusal.refusal_us), (50.0, 0.5));
+        assert_eq!(refusal.max_refusal_us, 1.25);
         assert_eq!(Refusal::estimate(closed_loop, closed_loop), None, "nothing was refused");
     }
 }

@@ -48,6 +48,8 @@ const LOCK_TTL: Duration = Duration::from_secs(10);
 /// A refusal costs about a hundredth of a put, so only this multiple of the capacity makes refusals a large share of
 /// the CPU time.
 const REFUSAL_MULTIPLE: f64 = 40.0;
+/// A throttled node reads only a few times its capacity from one connection.
+const REFUSAL_CONNECTIONS: usize = 16;
 
 /// Measures the chosen phases that have CPU quotas, and prints the table.
 pub async fn run(args: &Overload) -> Result<()> {
@@ -133,6 +135,7 @@ async fn etcd_case(env: &Env, options: &QuotaOptions, call: Call) -> Result<Case
 async fn refusal(env: &Env, args: &Overload) -> Result<Refusal> {
     let (cluster, client, bench) = Bench::annulus(env, args, SERVERS, Call::Put).await?;
     let routes = Routes::to_leaders(&cluster.nodes, &client).await?;
+    let routes = routes.with_connections(REFUSAL_CONNECTIONS);
     let (_, capacity) = Box::pin(bench.capacity()).await?;
     let space = Arc::new(Space::new("flood:", 0, VALUE_BYTES, &env.random));
     let (settling, length) = bench.periods(REFUSAL_MULTIPLE);
