@@ -1,8 +1,8 @@
 //! Overload as a fault: all logs sync slowly, while the harness's [`Flood`] sends writes with short deadlines.
 //!
 //! Computing takes no time here, so no load alone can overload a leader. With slow syncs, a write waits for up to two
-//! entries, and many time out. The leaders then refuse calls of the flood and of the other workloads. The fault overlaps
-//! with the seed's other faults, and the final checks compare the flood's keys with its outcomes.
+//! entries, and many time out. The leaders then refuse calls of the flood and of the other workloads. The fault
+//! overlaps with the seed's other faults, and the final checks compare the flood's keys with its outcomes.
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! The overload nemesis: all nodes get a tenth of the CPU time, and a [`Flood`] exceeds what is left of their capacity.
 //!
 //! The capacity depends on the machine, so the flood doubles its rate until both puts and transactions are refused. It
-//! keeps that rate for one more round. Once the nodes have recovered, the step checks the flood's keys and deletes them.
+//! keeps that rate for one more round. After the recovery, the step checks the flood's keys and deletes them.
 
 use std::time::Duration;
 
