@@ -106,6 +106,8 @@ pub(crate) trait Call: Sync {
     const MAY_BE_SLOW: bool = false;
     /// Whether the caller must learn of an unknown outcome, even if the call is not a mutation.
     const REPORTS_UNKNOWN_OUTCOME: bool = false;
+    /// Whether the call is made for another caller.
+    const IS_FORWARDED: bool = false;
 
     /// Rejects a call that cannot be sent.
     fn check(&self) -> Result<(), Error> {
@@ -148,6 +150,7 @@ pub(crate) struct Prepared<'a, C> {
     pub(crate) message: Message,
     pub(crate) access: Access,
     pub(crate) observation: Option<Box<Observation>>,
+    pub(crate) is_urgent: bool,
 }
 
 impl<'a, C: Call> Prepared<'a, C> {
@@ -163,7 +166,7 @@ impl<'a, C: Call> Prepared<'a, C> {
             (true, None) => Access::Write,
             (true, Some(_)) => Access::WriteWithId,
         };
-        Self { call, message, access, observation: None }
+        Self { call, message, access, observation: None, is_urgent: false }
     }
 
     pub(crate) fn selector(&self, turn: usize) -> Selector {

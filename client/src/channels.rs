@@ -30,7 +30,7 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_runtime::{Clock, Env, OnEnd, Tasks};
 use annulus_tls::TLS_REQUIRED;
-use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
+use annulus_types::{ClusterId, Error, ErrorKind, Limit, NodeId};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
@@ -135,6 +135,8 @@ pub(crate) struct CallRequest {
     pub(crate) call: Call,
     /// Whether the call may be retried after an unknown outcome.
     pub(crate) retryable: bool,
+    /// Whether the call renews a lease, and must not wait behind the client's other calls.
+    pub(crate) is_urgent: bool,
 }
 
 impl Channels {
@@ -239,6 +241,11 @@ impl Channels {
                     let stage = format!("queued behind other calls to {addr}");
                     let refused = Error::refused(ErrorKind::DeadlineExceeded { stage });
                     return Err(Failure::Reported(refused));
+                }
+                Ok(Outcome::Hopeless) => {
+                    // A retry would have even less time.
+                    let left_ms = deadline.left().unwrap_or_default().as_millis() as u32;
+                    return Err(Failure::Reported(Error::overloaded(Limit::Pipeline, left_ms)));
                 }
                 Err(failure) => {
                     if link.connection.is_suspected() {

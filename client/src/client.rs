@@ -26,6 +26,7 @@ use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
+use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_runtime::Env;
 use annulus_types::{
     ClusterId, Consistency, ErrorKind, MayHaveApplied, Receipt, Revision, RoutingTable,
@@ -43,7 +44,7 @@ use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFut
 use crate::error::Error;
 use crate::explain::Probes;
 use crate::rerun_queues::RerunQueues;
-use crate::retry::{Access, Failure, RetryBudget};
+use crate::retry::{Access, Failure, RetryBudget, Throttle};
 use crate::routes::{RouteCache, Selector};
 use crate::session::{Session, SessionState};
 use crate::stats::{Counters, Stats};
@@ -61,6 +62,8 @@ pub struct Client {
     session: Option<SessionState>,
     /// `Some` if this handle explains or traces its calls.
     probes: Option<Arc<Probes>>,
+    /// Whether this handle renews a lease, so that its calls overtake the client's others.
+    is_urgent: bool,
 }
 
 #[derive(Debug)]
@@ -81,6 +84,7 @@ struct Inner {
     writer_pool: WriterPool,
     watch_links: crate::watch_link::Links,
     retry_budget: RetryBudget,
+    throttle: Throttle,
     near_caches: Caches,
     rerun_queues: RerunQueues,
     counters: Counters,
@@ -240,6 +244,7 @@ impl Client {
         inner.retry_budget.deposit();
         let mut call = Prepared::new(call);
         call.observation = self.observation(call.message.spec().name);
+        call.is_urgent = self.is_urgent || matches!(call.message, Message::KeepAlive(_));
         let call = &call;
         let done = if inner.exactly_once && call.access == Access::Write {
             inner.run_exactly_once(call, span).await
@@ -265,6 +270,11 @@ impl Client {
             .try_for_each(|receipt| self.observe(receipt))
             .map_err(|error| Error { may_have_applied: call.access.after_answer(), ..error })?;
         Ok(output)
+    }
+
+    /// A handle for renewing a lease in the background.
+    pub(crate) fn for_renewals(&self) -> Self {
+        Self { is_urgent: true, ..self.without_probes() }
     }
 
     /// The time that a call may take.
@@ -304,7 +314,7 @@ impl Client {
 
     /// Returns a handle to the same client that belongs to a session.
     pub(crate) fn with_session(&self, session: SessionState) -> Self {
-        Self { inner: Arc::clone(&self.inner), session: Some(session), probes: self.probes.clone() }
+        Self { session: Some(session), ..self.clone() }
     }
 
     /// The session token, if this handle belongs to a session.

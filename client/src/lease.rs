@@ -71,7 +71,7 @@ impl Client {
         let LeaseStatus { id, ttl, .. } = status;
         let validity = watch::Sender::new(Validity::Until(valid_until(sent, ttl)));
         let holder =
-            Holder { client: self.without_probes(), id, ttl, validity, lock: Arc::default() };
+            Holder { client: self.for_renewals(), id, ttl, validity, lock: Arc::default() };
         let (detach, detached) = oneshot::channel();
         env.tasks.spawn("lease", OnEnd::Ignore, holder.clone().run(sent, detached));
         Ok(Lease { holder, detach })

@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - A call is definitely not applied until the transport takes it. Its outcome is then unknown until the reply (W4).
-//! - At most [`MAX_PERMITS`] calls, or 8 MiB, are in flight. Further calls wait.
+//! - At most [`MAX_PERMITS`] calls, or 8 MiB, are in flight. Further calls wait, but renewals of leases have a reserve.
 //! - A node with pending calls sends a reply or keepalive every 100 ms. When [`Connection::stalled`] fires, retryable
 //!   calls fail immediately. A mutation without an operation id cannot be retried, so it waits until its deadline.
 //!
@@ -18,6 +18,7 @@ mod calls;
 use std::fmt;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -29,11 +30,11 @@ use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{AcquireError, Notify, Semaphore, SemaphorePermit, oneshot};
 use tonic::{Code, Status};
 
 pub(crate) use self::calls::Outcome;
-use self::calls::{Calls, MAX_PERMITS, Outgoing, permits_for};
+use self::calls::{Calls, MAX_PERMITS, Outgoing, URGENT_PERMITS, permits_for};
 use crate::channels::{CallRequest, Connection, Limits};
 use crate::retry::{Failure, MAX_STATUS_RESERVE, is_denial};
 use crate::wire::kv;
@@ -58,6 +59,9 @@ struct Shared {
     clock: Clock,
     connection: Arc<Connection>,
     permits: Semaphore,
+    urgent_permits: Semaphore,
+    /// The time that the node took for the last call that found the pipeline full.
+    full_latency_us: AtomicU64,
     state: Mutex<State>,
     /// Notified when the number of calls in flight rises from zero, and when the pipeline closes.
     changed: Notify,
@@ -74,6 +78,8 @@ impl Pipeline {
             clock: clock.clone(),
             connection: Arc::clone(connection),
             permits: Semaphore::new(MAX_PERMITS),
+            urgent_permits: Semaphore::new(URGENT_PERMITS),
+            full_latency_us: AtomicU64::new(0),
             state: Mutex::new(state),
             changed: Notify::new(),
         });
@@ -93,16 +99,33 @@ impl Pipeline {
         let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         // The node gets its full work timeout after the call leaves the queue, unless the deadline is too close.
         let latest = limits.total.saturating_sub(MAX_STATUS_RESERVE).max(limits.work);
-        let end_us = shared.clock.monotonic_us().saturating_add(micros(latest));
+        let began_us = shared.clock.monotonic_us();
+        let end_us = began_us.saturating_add(micros(latest));
+        let deadline_us = began_us.saturating_add(micros(limits.total));
         let work_us = micros(limits.work);
         let mut guard = CancelGuard { shared, id: None };
         let carried = async {
-            let _permits = shared.permits.acquire_many(permits_for(bytes)).await;
+            let mut sent_us = None;
+            let _permits = match shared.permits.try_acquire_many(permits_for(bytes)) {
+                Ok(permits) => Ok(permits),
+                Err(_) => {
+                    let permits = Box::pin(shared.wait_for_permits(bytes, request.is_urgent)).await;
+                    let now_us = shared.clock.monotonic_us();
+                    if !request.is_urgent && shared.is_hopeless(began_us, now_us, deadline_us) {
+                        return Outcome::Hopeless;
+                    }
+                    sent_us = Some(now_us);
+                    permits
+                }
+            };
             let (end, ended) = oneshot::channel();
             guard.id =
                 shared.add(Outgoing { request: request.clone(), end_us, work_us, bytes }, end);
             let end = ended.await;
             guard.id = None;
+            if let Some(sent_us) = sent_us {
+                shared.full_latency_us.store(shared.clock.monotonic_us() - sent_us, Relaxed);
+            }
             end.unwrap_or(Outcome::Broken)
         };
         let ended = shared.connection.wait(bytes, limits, pin!(carried)).await;
@@ -145,6 +168,28 @@ impl Drop for CancelGuard<'_> {
 }
 
 impl Shared {
+    /// An urgent call may take either kind of permit, because a client may renew thousands of leases at once.
+    async fn wait_for_permits(
+        &self,
+        bytes: usize,
+        is_urgent: bool,
+    ) -> Result<SemaphorePermit<'_>, AcquireError> {
+        tokio::select! {
+            biased;
+            permits = self.permits.acquire_many(permits_for(bytes)) => permits,
+            permits = self.urgent_permits.acquire_many(permits_for(bytes)), if is_urgent => permits,
+        }
+    }
+
+    /// Whether a call has waited so long that its reply would probably come too late. If such calls were sent, a node
+    /// that is offered too much would serve only calls that have been given up.
+    ///
+    /// A call that has used less than a quarter of its time is always sent, so that the latency is measured again.
+    fn is_hopeless(&self, began_us: u64, now_us: u64, deadline_us: u64) -> bool {
+        let needed_us = self.full_latency_us.load(Relaxed) * 3 / 2;
+        now_us + needed_us.min((deadline_us - began_us) / 4 * 3) > deadline_us
+    }
+
     /// Queues a call and returns its id. Fails the call immediately if the pipeline is not open.
     fn add(&self, outgoing: Outgoing, end: oneshot::Sender<Outcome>) -> Option<u64> {
         let (id, transport) = {

@@ -9,12 +9,14 @@
 //! - The number of consecutive attempts without a backoff is bounded, even in a redirect loop.
 
 mod budget;
+mod throttle;
 
 use std::time::Duration;
 
 use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied};
 
 pub(crate) use self::budget::RetryBudget;
+pub(crate) use self::throttle::Throttle;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
@@ -263,8 +265,10 @@ impl Retry {
 
     /// Records what the call is waiting for inside the client, for the error message if it times out there.
     pub(crate) fn waits(&mut self, stage: &str) {
-        let stage = stage.to_owned();
-        self.last = Some(Error::refused(ErrorKind::DeadlineExceeded { stage }));
+        if !self.last.as_ref().is_some_and(Error::asks_for_less) {
+            let stage = stage.to_owned();
+            self.last = Some(Error::refused(ErrorKind::DeadlineExceeded { stage }));
+        }
     }
 
     /// Records that a writer was opened. The group therefore works, and earlier failures no longer explain a timeout.
@@ -278,6 +282,7 @@ impl Retry {
         let is_explained = self.last.as_ref().is_some_and(|last| {
             matches!(last.kind, ErrorKind::TooStale { .. })
                 || (last.limit() == Some(Limit::Rate) && !self.saw_outage)
+                || last.asks_for_less()
         });
         if !is_explained {
             self.last =
@@ -297,6 +302,10 @@ impl Retry {
                 | Failure::Stalled(_)
                 | Failure::Reported(Error { kind: ErrorKind::NoQuorum, .. })
         );
+        if matches!(&failure, Failure::Reported(error) if error.asks_for_less()) {
+            // Only a leader sends this, so any earlier outage is over.
+            self.saw_outage = false;
+        }
         let error = match failure {
             Failure::Unreachable(stage) | Failure::Delayed(stage) => {
                 self.timed_out(Error::refused(ErrorKind::DeadlineExceeded { stage }));
@@ -359,6 +368,21 @@ impl Retry {
             return Error::refused(ErrorKind::DeadlineExceeded { stage });
         };
         final_error(error, self.applied)
+    }
+
+    /// The error of a call that ended with `error`, once its shard has confirmed that it was not applied.
+    pub(crate) fn not_applied(&self, error: Error) -> Error {
+        let error = match &self.last {
+            _ if error.kind != ErrorKind::OutcomeUnknown => error,
+            Some(last) if last.kind == ErrorKind::Overloaded => last.clone(),
+            // The leader has answered, so only a call that saw no leader may blame the quorum.
+            Some(Error { kind: ErrorKind::NotLeader { .. }, .. }) => error,
+            _ if self.saw_outage => error,
+            _ => Error::refused(ErrorKind::DeadlineExceeded {
+                stage: "waiting for the leader".into(),
+            }),
+        };
+        final_error(error, MayHaveApplied::No)
     }
 
     /// The backoff before the next attempt, or `None` to follow a redirect immediately.

@@ -1,7 +1,7 @@
 //! The `Kv` service. Every call takes the same path:
 //!
 //! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`observer`).
-//! 2. `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
+//! 2. An overloaded node may refuse it (`overload`). `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
 //! 3. `execute` runs it: `write` proposes it to its group, `multi` and `read` read its keys, or `scan` its range.
 //!    `lease` answers keep-alives, and checks the lease of a write first. `transactions` spans several shards.
 //! 4. If another node must execute it and the caller cannot route, `unary` forwards it.
@@ -27,6 +27,7 @@ mod lease_lookup;
 mod metrics;
 mod multi;
 mod observer;
+mod overload;
 mod pending_writes;
 mod pipeline;
 mod read;

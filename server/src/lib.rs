@@ -35,6 +35,7 @@ pub mod usage;
 pub mod watch;
 pub mod writers;
 
+mod counter;
 mod editor;
 mod expiry;
 mod forwarding;

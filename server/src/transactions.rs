@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_raft::Throughput;
 use annulus_types::{Error, GroupId, Limit, ShardId, Token};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
+use crate::counter::Counter;
 use crate::forwarding::Forward;
 use crate::shards::Shards;
 use crate::turns::Turns;
@@ -87,6 +89,10 @@ pub struct Transactions {
     /// The participants whose last `Prepare` met a slow intent, and when.
     pub(crate) stuck: Mutex<BTreeMap<Token, Instant>>,
     pub(crate) turns: Turns,
+    /// The coordinators, except those that wait for their turn. A queue for a hot key is no sign of overload.
+    pub(crate) running: Counter,
+    /// The rate at which coordinators get a result, and when the last one did.
+    results: Mutex<(Throughput, u64)>,
     shards: Arc<Shards>,
     /// One permit is 1 KiB.
     memory: Arc<Semaphore>,
@@ -118,6 +124,8 @@ impl Transactions {
             unavailable: Mutex::default(),
             stuck: Mutex::default(),
             turns: Turns::default(),
+            running: Counter::default(),
+            results: Mutex::default(),
             shards,
             memory: Arc::new(Semaphore::new(max_bytes / 1_024)),
             max_kib: max_bytes / 1_024,
@@ -142,6 +150,17 @@ impl Transactions {
     ) -> Result<OwnedSemaphorePermit, Error> {
         let kib = (bytes / 1_024 + participants * PARTICIPANT_KIB).min(self.max_kib / 2);
         Arc::clone(&self.memory).try_acquire_many_owned(kib as u32).map_err(|_| too_many())
+    }
+
+    pub(crate) fn note_result(&self, now_us: u64) {
+        let (throughput, last_us) = &mut *self.results.lock();
+        throughput.record(1, now_us.saturating_sub(*last_us), now_us);
+        *last_us = now_us.max(*last_us);
+    }
+
+    /// How long the running coordinators would take at the best recent rate.
+    pub(crate) fn predicted_wait(&self) -> Duration {
+        self.results.lock().0.time_for(self.running.get())
     }
 
     pub(crate) fn tick(&self) {
@@ -169,6 +188,11 @@ impl Transactions {
 
     pub(crate) fn end(&self, attempt: u64) {
         self.active.lock().remove(&attempt);
+        self.leave_commit(attempt);
+    }
+
+    /// Records that the attempt's `Decide` has been applied, or never will be.
+    pub(crate) fn leave_commit(&self, attempt: u64) {
         self.gate
             .send_if_modified(|gate| gate.deciding.remove(&attempt) && gate.deciding.is_empty());
     }

@@ -238,13 +238,14 @@ impl Builder {
             exactly_once: self.exactly_once,
             watch_links: crate::watch_link::Links::default(),
             writer_pool: WriterPool::default(),
+            throttle: Default::default(),
             retry_budget: RetryBudget::new(self.retry_percent),
             rerun_queues: Default::default(),
             near_caches: Caches::default(),
             counters: Counters::default(),
             env,
         };
-        Ok(Client { inner: Arc::new(inner), session: None, probes: None })
+        Ok(Client { inner: Arc::new(inner), session: None, probes: None, is_urgent: false })
     }
 }
 

@@ -51,6 +51,9 @@ impl CallState {
 pub(super) enum Stop {
     /// The writer (client session) expired and no attempt can have been applied, so the call may use a new id.
     NewWriter,
+    /// No attempt can have been applied, and the node asks for a long wait. The call must give up its id first, or
+    /// the writer's window would hold up all later writes to the shard.
+    Refused(Error),
     /// The call failed. If the outcome is unknown, a status request may still resolve it.
     Failed(Error),
 }
@@ -76,7 +79,7 @@ impl Inner {
             is_counted,
         };
         self.attempt(call, None, &mut state).await.map_err(|end| match end {
-            Stop::Failed(error) => error,
+            Stop::Failed(error) | Stop::Refused(error) => error,
             Stop::NewWriter => state.retry.give_up(),
         })
     }
@@ -106,7 +109,7 @@ impl Inner {
                     }
                     let op = guard.as_mut().map(|guard| guard.op_id());
                     let measurement = Measurement::start(self, &target, state.selector);
-                    let result = self.send_attempt(call, op, &target, limit, attempts).await;
+                    let result = self.send_throttled(call, op, &target, limit, attempts).await;
                     measurement.finish(&result);
                     match result {
                         Ok(output) => return Ok(output),
@@ -122,6 +125,18 @@ impl Inner {
                     }
                 }
             };
+            if let Failure::Reported(error) = &failure
+                && error.asks_for_less()
+                && !state.retry.in_doubt()
+            {
+                if C::IS_FORWARDED && self.cache.lock().is_forwarder() {
+                    // Retries inside a node would add to the load, and hide it from the caller.
+                    return Err(Stop::Failed(error.clone()));
+                }
+                if guard.is_some() {
+                    return Err(Stop::Refused(error.clone()));
+                }
+            }
             self.handle_failure(failure, repaired, state).await?;
         }
         Err(Stop::Failed(state.retry.give_up()))
@@ -269,6 +284,30 @@ impl Inner {
         })
     }
 
+    /// Like [`Self::send_attempt`], but refuses a mutation itself if its group has asked for less.
+    async fn send_throttled<C: Call>(
+        &self,
+        call: &Prepared<'_, C>,
+        op: Option<v1::OpId>,
+        target: &Target,
+        limit: Limits,
+        attempt: u32,
+    ) -> Result<C::Output, Failure> {
+        let is_mutation = call.message.spec().effect.is_mutation();
+        let flow = (target.group, matches!(call.message, v1::pipeline_call::Call::Txn(_)));
+        if is_mutation {
+            let admitted = self.throttle.admit(flow, self.now_us(), || self.env.random.u64());
+            admitted.map_err(Failure::Reported)?;
+        }
+        let result = self.send_attempt(call, op, target, limit, attempt).await;
+        if is_mutation {
+            let error =
+                if let Err(Failure::Reported(error)) = &result { Some(error) } else { None };
+            self.throttle.record(flow, error, self.now_us());
+        }
+        result
+    }
+
     /// Sends one attempt and decodes its reply.
     pub(super) async fn send_attempt<C: Call>(
         &self,
@@ -284,6 +323,7 @@ impl Inner {
             op: op.or_else(|| call.call.op()),
             call: call.message.clone(),
             retryable: call.access != Access::Write || op.is_some(),
+            is_urgent: call.is_urgent,
         };
         let to = self.cache.lock().destination(target);
         let answer = if target.is_detour {

@@ -25,7 +25,7 @@ use crate::calls::{Call, OpenWriter, Prepared, StatusQuery};
 use crate::channels::{Deadline, Limits};
 use crate::error::Error;
 use crate::op_id::OpIdText;
-use crate::retry::{Access, Failure, Retry, TimeBudget, final_error};
+use crate::retry::{Access, Failure, Retry, TimeBudget};
 use crate::routes::{Selector, Target};
 use crate::writers::{Admission, Fate, Ticket, Writers};
 
@@ -126,6 +126,13 @@ impl Inner {
             match self.attempt(call, Some(&mut guard), &mut state).await {
                 Ok(output) => return Ok(output),
                 Err(Stop::NewWriter) => guard.fate = Fate::Expired,
+                Err(Stop::Refused(error)) => {
+                    drop(guard);
+                    let waited = self.handle_failure(Failure::Reported(error), false, &mut state);
+                    if let Err(Stop::Failed(error)) = waited.await {
+                        return Err(error.into());
+                    }
+                }
                 Err(Stop::Failed(error)) => {
                     return self.conclude(call, &mut guard, error, &state).await;
                 }
@@ -237,7 +244,7 @@ impl Inner {
                     // The status does not include the version that a failed condition found. The caller only learns
                     // that the mutation was not applied and never will be.
                     OpState::Failed | OpState::NotApplied => {
-                        return Err(final_error(error, MayHaveApplied::No).into());
+                        return Err(state.retry.not_applied(error).into());
                     }
                     OpState::Settled | OpState::Ended => {}
                 },

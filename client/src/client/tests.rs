@@ -12,6 +12,7 @@ mod explain;
 mod fake;
 mod fake_pipeline;
 mod fallback;
+mod overload;
 mod paused;
 mod reads;
 mod shard;

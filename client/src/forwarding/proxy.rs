@@ -75,6 +75,7 @@ impl Call for Forwarded {
     type Output = (Answer, Receipt);
 
     const REPORTS_UNKNOWN_OUTCOME: bool = true;
+    const IS_FORWARDED: bool = true;
 
     fn selector(&self, turn: usize) -> Selector {
         let selector = selector_for(&self.header.consistency, turn);

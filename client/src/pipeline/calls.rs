@@ -28,6 +28,8 @@ pub(crate) enum Outcome {
     NotSent,
     /// The call timed out before it was sent.
     QueueTimeout,
+    /// The call was not sent, because it had too little time left when the pipeline had room.
+    Hopeless,
     /// The stream broke.
     Broken,
     /// The node stopped sending replies and keepalives.
@@ -76,7 +78,11 @@ impl Calls {
         let vacant = self.waiting.vacant_entry();
         let id = u64::from(self.count) << 32 | vacant.key() as u64;
         vacant.insert(Waiting { id, taken: false, retryable: outgoing.request.retryable, end });
-        self.queue.push_back((id, outgoing));
+        if outgoing.request.is_urgent {
+            self.queue.push_front((id, outgoing));
+        } else {
+            self.queue.push_back((id, outgoing));
+        }
         id
     }
 
@@ -171,7 +177,9 @@ pub(crate) fn permits_for(bytes: usize) -> u32 {
 }
 
 /// The size of a pipeline's semaphore. A call in flight holds one permit per [`BYTES_PER_PERMIT`], rounded up.
-pub(crate) const MAX_PERMITS: usize = PIPELINE_CALLS;
+pub(crate) const MAX_PERMITS: usize = PIPELINE_CALLS - URGENT_PERMITS;
+/// The rest of the node's limit is kept for urgent calls.
+pub(crate) const URGENT_PERMITS: usize = 64;
 /// Chosen so that all permits together equal the node's byte limit for a stream.
 const BYTES_PER_PERMIT: usize = annulus_types::limits::PIPELINE_BYTES / PIPELINE_CALLS;
 
@@ -183,8 +191,13 @@ mod tests {
 
     fn outgoing(key: &'static str, retryable: bool) -> Outgoing {
         let call = Call::Get(v1::GetRequest { key: key.into(), ..Default::default() });
-        let request =
-            CallRequest { header: v1::RequestHeader::default(), op: None, call, retryable };
+        let request = CallRequest {
+            header: v1::RequestHeader::default(),
+            op: None,
+            call,
+            retryable,
+            is_urgent: false,
+        };
         Outgoing { request, end_us: 2_500, work_us: 2_500, bytes: key.len() }
     }
 

@@ -80,6 +80,12 @@ impl Speeds {
             .is_some_and(|it| it.report.delay_us.max(it.report.lookup_us) >= MIN_SLOW_US)
     }
 
+    /// The round-trip time to the farthest peer that is in use, without the delay that load adds.
+    #[must_use]
+    pub fn farthest_us(&self) -> u64 {
+        self.reports.values().map(|received| received.lowest_us).max().unwrap_or(0)
+    }
+
     /// Leaves these peers out of the comparison, until the next call.
     pub fn leave_out(&mut self, peers: BTreeSet<NodeId>) {
         self.left_out = peers;

@@ -111,6 +111,12 @@ impl Group {
         self.batcher.propose(shard, body, limit).await
     }
 
+    /// How long the operations that this leader has accepted would take at its best recent rate, with `more` of them.
+    #[must_use]
+    pub fn predicted_wait(&self, more: usize) -> Duration {
+        self.batcher.predicted_wait(more)
+    }
+
     /// Asks the state machine again whether the parked operations must wait. This also happens after every entry.
     pub fn review_parked(&self) {
         self.batcher.wake();

@@ -58,6 +58,7 @@ use crate::merge::remains::Remains;
 use crate::metrics::syncs::SyncMeter;
 use crate::metrics::traffic::{Meter, MoveTraffic};
 use crate::metrics::work::WriteStats;
+use crate::overload::Overload;
 use crate::registry::Registry;
 use crate::replica::disk_space::DiskSpace;
 use crate::split::Split;
@@ -313,6 +314,17 @@ impl Host {
     #[must_use]
     pub fn round_trip(&self) -> std::time::Duration {
         self.links.round_trip()
+    }
+
+    /// Like [`Host::round_trip`], but without the time that messages wait for a busy node.
+    #[must_use]
+    pub fn distance(&self) -> std::time::Duration {
+        std::time::Duration::from_micros(self.links.connectivity().speeds.farthest_us())
+    }
+
+    #[must_use]
+    pub fn overload(&self) -> &Overload {
+        &self.opener.overload
     }
 
     /// The versions and features that `node` supports; `None` while the link to it is down. Also works for this node.

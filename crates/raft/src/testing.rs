@@ -15,6 +15,7 @@ mod cut;
 mod lease;
 mod membership;
 mod merge;
+mod overload;
 mod split;
 pub(crate) mod storage;
 mod support;

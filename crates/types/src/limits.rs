@@ -22,6 +22,9 @@ pub const FRAME_BYTES: usize = 1024 * 1024;
 pub const GROUP_QUEUE_OPERATIONS: usize = 8 * 1024;
 /// The maximum total size of the operations queued for one group.
 pub const GROUP_QUEUE_BYTES: usize = 32 * 1024 * 1024;
+/// An overloaded node asks the callers that cause the load to wait at least this long, and up to three times as long.
+#[doc(hidden)]
+pub const OVERLOAD_RETRY_MS: u32 = 1_000;
 /// The maximum number of running and queued disk reads on a node.
 pub const NODE_QUEUED_READS: usize = 4_096;
 /// The maximum number of operations in a batch (the minimum is one), and also of its guards (preconditions).

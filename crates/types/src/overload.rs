@@ -10,8 +10,8 @@ use std::fmt;
 
 use crate::limits::{
     GROUP_INTENT_BYTES, GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS, GROUP_SHARED_WRITERS,
-    NODE_QUEUED_READS, PIPELINE_BYTES, PIPELINE_CALLS, SHARD_LEASES, SHARD_RESULT_BYTES,
-    SHARD_WRITERS, WRITER_IDLE, WRITER_MIN_IDLE,
+    NODE_QUEUED_READS, OVERLOAD_RETRY_MS, PIPELINE_BYTES, PIPELINE_CALLS, SHARD_LEASES,
+    SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE, WRITER_MIN_IDLE,
 };
 use crate::{Error, ErrorKind};
 
@@ -129,8 +129,9 @@ impl fmt::Display for Limit {
             ),
             Self::WriteQueue => write!(
                 f,
-                "the group's write queue is at its limit of {GROUP_QUEUE_OPERATIONS} operations, {} MiB, or its \
-                 share of 1/8 of `memory`; keep fewer writes in flight, or add nodes",
+                "the group has more writes queued than it can finish in time, or is at its limit of \
+                 {GROUP_QUEUE_OPERATIONS} operations, {} MiB, or its share of 1/8 of `memory`; keep fewer writes in \
+                 flight, or add nodes",
                 GROUP_QUEUE_BYTES >> 20
             ),
             Self::ReadQueue => write!(
@@ -189,8 +190,9 @@ impl fmt::Display for Limit {
             ),
             Self::Transactions => write!(
                 f,
-                "transactions in progress are at their limit of 1/8 of `memory` per node, or {} MiB per group; keep \
-                 fewer or smaller transactions in flight",
+                "the node has more transactions in progress than it can finish in time, or they are at their limit of \
+                 1/8 of `memory` per node, or {} MiB per group; keep fewer or smaller transactions in flight, or add \
+                 nodes",
                 GROUP_INTENT_BYTES >> 20
             ),
         }
@@ -224,6 +226,22 @@ impl Error {
     #[must_use]
     pub fn limit(&self) -> Option<Limit> {
         Limit::of(&self.kind, self.retry_after_ms)
+    }
+
+    /// The refusal of a caller that overloads a node. The random number `roll` keeps callers from returning together.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn asking_for_less(limit: impl Into<Option<Limit>>, roll: u64) -> Self {
+        let spread_ms = roll % u64::from(2 * OVERLOAD_RETRY_MS - DELAY_STEP_MS);
+        Self::overloaded(limit, OVERLOAD_RETRY_MS + spread_ms as u32)
+    }
+
+    /// Whether an overloaded node asks the caller to send less. A node that acts for the caller must pass this on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn asks_for_less(&self) -> bool {
+        matches!(self.limit(), Some(Limit::WriteQueue | Limit::Transactions))
+            && self.retry_after_ms >= OVERLOAD_RETRY_MS
     }
 }
 

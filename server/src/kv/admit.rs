@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::access::Restricted;
 use super::audit::Notable;
+use super::overload::Weight;
 use crate::deadline::working_limit;
 use crate::leases::Query;
 use crate::operation::{self, BuildAnswer, Identity, Op, Plan, Scan, Work};
@@ -40,6 +41,7 @@ pub(super) struct Context {
     writer_owner: Option<Owner>,
     /// When the node must stop waiting and reply.
     pub(super) deadline: Instant,
+    pub(super) weight: Weight,
 }
 
 impl Context {
@@ -52,7 +54,7 @@ impl Context {
         let caller = sender.on_behalf_of(&header.on_behalf_of)?.into_owned();
         // Only a node can differ from the caller, so `node_writer` gains a user nothing.
         let writer_owner = if header.node_writer { sender.owner() } else { caller.owner() };
-        Ok(Self { header, caller, writer_owner, deadline })
+        Ok(Self { header, caller, writer_owner, deadline, weight: Weight::Light })
     }
 
     /// The owner that a lease must have for this caller to use it. `None` permits every lease.

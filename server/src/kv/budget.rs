@@ -20,6 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
+use crate::counter::Counter;
+
 /// Replies up to this size do not count against the budget, because an open gRPC call uses about as much memory.
 const FREE_BYTES: usize = 16 * 1024;
 /// A connection may hold `1 / SHARES` of the budget.
@@ -34,6 +36,8 @@ pub struct ReplyBudget {
     connection: Arc<Semaphore>,
     share_bytes: u32,
     atomic_reads: Option<Arc<Self>>,
+    /// The connection's open unary calls.
+    pub(super) calls: Counter,
 }
 
 impl ReplyBudget {
@@ -48,6 +52,7 @@ impl ReplyBudget {
             connection: Arc::new(connection),
             share_bytes,
             atomic_reads: None,
+            calls: Counter::default(),
         }
     }
 
@@ -61,7 +66,14 @@ impl ReplyBudget {
     /// Another connection's share of the same budget.
     #[must_use]
     pub fn for_connection(&self) -> Self {
+        Self { calls: Counter::default(), ..self.for_request() }
+    }
+
+    /// The share of an HTTP request. A connection has only one at a time, so all of them count as one caller.
+    #[must_use]
+    pub fn for_request(&self) -> Self {
         Self {
+            calls: self.calls.clone(),
             node: Arc::clone(&self.node),
             connection: Arc::new(Semaphore::new(self.share_bytes as usize)),
             share_bytes: self.share_bytes,

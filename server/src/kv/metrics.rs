@@ -10,7 +10,7 @@ use annulus_proto::calls::{CALLS, CallSpec};
 use annulus_proto::convert::TraceContext;
 use annulus_proto::v1;
 use annulus_raft::{LATENCY_BUCKETS, WriteStages};
-use annulus_types::{Error, ErrorKind};
+use annulus_types::{Error, ErrorKind, Limit};
 use prometheus::core::Metric as _;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry,
@@ -33,6 +33,9 @@ struct Series {
     errors: AtomicU64,
     faults: AtomicU64,
     forwarded: AtomicU64,
+    /// The errors for which [`is_overload`] holds, and those of them that another node has sent.
+    overloads: AtomicU64,
+    forwarded_overloads: AtomicU64,
     /// Cached because this error is most frequent when the node has the least time.
     overloaded: OnceLock<IntCounter>,
 }
@@ -90,6 +93,20 @@ pub(super) fn is_fault(error: &Error) -> bool {
     )
 }
 
+/// Whether a node refused a call because it has too much work, unlike a refusal for a rate limit or a locked key.
+fn is_overload(error: &Error) -> bool {
+    matches!(
+        error.limit(),
+        Some(
+            Limit::WriteQueue
+                | Limit::Transactions
+                | Limit::ReadQueue
+                | Limit::ReplyMemory
+                | Limit::Pipeline
+        )
+    )
+}
+
 impl RequestMetrics {
     pub(super) fn register(registry: &Registry) -> prometheus::Result<Self> {
         let requests = Opts::new("annulus_requests_total", "Key-value requests received.");
@@ -129,11 +146,18 @@ impl RequestMetrics {
             }
             series.errors.fetch_add(1, Ordering::Relaxed);
             series.faults.fetch_add(is_fault(error).into(), Ordering::Relaxed);
+            series.overloads.fetch_add(is_overload(error).into(), Ordering::Relaxed);
         }
     }
 
-    pub(super) fn forwarded(&self, timer: &Timer) {
-        self.series(timer).forwarded.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn forwarded(&self, timer: &Timer, error: Option<&Error>) {
+        let series = self.series(timer);
+        if !error.is_some_and(is_fault) {
+            series.forwarded.fetch_add(1, Ordering::Relaxed);
+        }
+        if error.is_some_and(is_overload) {
+            series.forwarded_overloads.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Counts `count` requests that were rejected at once as `Overloaded`.
@@ -147,6 +171,7 @@ impl RequestMetrics {
         series.overloaded.get_or_init(counter).inc_by(count);
         series.errors.fetch_add(count, Ordering::Relaxed);
         series.faults.fetch_add(count, Ordering::Relaxed);
+        series.overloads.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Sums the series of either the writes or the reads.
@@ -164,6 +189,9 @@ impl RequestMetrics {
             totals.errors += series.errors.load(Ordering::Relaxed);
             totals.faults += series.faults.load(Ordering::Relaxed);
             totals.forwarded += series.forwarded.load(Ordering::Relaxed);
+            let forwarded_overloads = series.forwarded_overloads.load(Ordering::Relaxed);
+            totals.overloaded +=
+                series.overloads.load(Ordering::Relaxed).saturating_sub(forwarded_overloads);
             totals.finished += histogram.get_sample_count();
             totals.latency_sum_us += (histogram.get_sample_sum() * 1e6) as u64;
             for (total, bucket) in totals.latency.iter_mut().zip(histogram.get_bucket()) {
@@ -180,6 +208,8 @@ impl RequestMetrics {
             errors: AtomicU64::new(0),
             faults: AtomicU64::new(0),
             forwarded: AtomicU64::new(0),
+            overloads: AtomicU64::new(0),
+            forwarded_overloads: AtomicU64::new(0),
             overloaded: OnceLock::new(),
         })
     }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use self::keys::{Keys, Sampled};
 use super::hot::{self, HotKeys};
-use super::metrics::{RequestMetrics, Timer, is_fault};
+use super::metrics::{RequestMetrics, Timer};
 use super::slow::SlowLog;
 use super::trace::TraceParent;
 use crate::serving::ServingCell;
@@ -114,8 +114,8 @@ impl Observer {
 
     /// Counts a call that another node has answered. After a fault, the call may not have reached one.
     pub(super) fn forwarded(&self, timer: &Timer, error: Option<&Error>) {
-        if self.options.has_metrics && !error.is_some_and(is_fault) {
-            self.metrics.forwarded(timer);
+        if self.options.has_metrics {
+            self.metrics.forwarded(timer, error);
         }
     }
 

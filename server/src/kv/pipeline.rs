@@ -32,6 +32,7 @@ use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposal};
+use annulus_runtime::logging::log_failure;
 use annulus_types::limits::{
     PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_KEEPALIVE_INTERVAL, PIPELINE_MESSAGE_BYTES,
 };
@@ -46,12 +47,13 @@ use self::message::Decoded;
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
 use self::remote::{HeldWrite, RemoteJobs, RemoteResult};
-use self::shed::Shed;
+use self::shed::{Refused, Shed};
 use super::KvService;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{RETRY_AFTER_MS, ReplyBudget, Reservation, Unsent};
 use super::explain;
 use super::metrics::Timer;
+use super::overload::Weight;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
 use crate::intake::{Messages, RequestMemory, Sizes};
@@ -100,6 +102,11 @@ struct WriteBatch {
 }
 
 impl WriteBatch {
+    fn count_for(&self, group: &Group) -> usize {
+        let found = self.proposals.iter().find(|(known, _)| known.id() == group.id());
+        found.map_or(0, |(_, proposals)| proposals.len())
+    }
+
     fn check_order(&self, token: Option<Token>) -> Result<(), Error> {
         if token.is_some_and(|token| self.blocked.contains(&token)) {
             let reason = "an earlier write to this key in the same message was rejected";
@@ -248,6 +255,8 @@ impl Pipeline {
         let mut shared = Context::new(header, &self.sender, now).and_then(|context| {
             Ok((Arc::clone(self.service.serving.get(&context.header)?), context))
         });
+        let serving = shared.as_ref().ok().map(|(serving, _)| Arc::clone(serving));
+        let gate = serving.as_deref().and_then(Serving::overload_gate);
         let (mut reads, mut read_deadline) = ((Vec::new(), Vec::new()), now);
         while batch.room > 0
             && self.open_calls < PIPELINE_CALLS
@@ -276,12 +285,18 @@ impl Pipeline {
             let room = if is_full {
                 Err(Error::overloaded(Limit::Pipeline, RETRY_AFTER_MS))
             } else {
-                batch.check_order(token)
+                Ok(())
             };
             let started = room.and_then(|()| {
                 let (serving, context) = shared.as_mut().map_err(|error| error.clone())?;
                 let timeout = (limit_ms != 0).then(|| Duration::from_millis(limit_ms.into()));
                 context.deadline = admit::deadline_for(now, timeout);
+                context.weight = Weight::of_connection(self.open_calls);
+                if let Some(gate) = &gate {
+                    let remaining = context.deadline - now;
+                    gate.check(&call, context.weight, remaining, |group| batch.count_for(group))?;
+                }
+                batch.check_order(token)?;
                 let sample = self.service.observer.sample(&call, now);
                 let admitted =
                     admit::admit(context, serving.cluster(), &serving.quotas, op.as_ref(), call)?;
@@ -371,6 +386,7 @@ impl Pipeline {
             } else {
                 RequestMemory::exhausted()
             };
+            log_failure("pipeline", &error);
             self.shed.add(&error, ids);
         }
         Ok(())
@@ -411,6 +427,12 @@ impl Pipeline {
             }
             let (answer, held) = match result {
                 Ok(answer) => (answer, None),
+                Err(error)
+                    if matches!(error.limit(), Some(Limit::WriteQueue | Limit::Transactions)) =>
+                {
+                    self.shed.add(&error, [call.id]);
+                    continue;
+                }
                 Err(error) => {
                     self.answer_with_table(&error).unwrap_or_else(|| (refusal(&error), None))
                 }
@@ -466,7 +488,7 @@ impl Pipeline {
             self.writes = Slab::new();
         }
         let calls = (self.open_calls + self.answers.len()) * CALL_OVERHEAD_BYTES;
-        self.requests.hold(self.charged.with_small(calls + self.shed.len() * size_of::<u64>()));
+        self.requests.hold(self.charged.with_small(calls + self.shed.len() * size_of::<Refused>()));
     }
 
     fn poll_requests(&mut self, cx: &mut task::Context<'_>) {
@@ -481,6 +503,7 @@ impl Pipeline {
             let next = self.requests.poll_message(cx);
             let refused = self.requests.take_refused();
             if !refused.is_empty() {
+                log_failure("pipeline", &RequestMemory::exhausted());
                 self.shed.add(&RequestMemory::exhausted(), refused);
             }
             let Poll::Ready(next) = next else { return };

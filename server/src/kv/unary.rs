@@ -25,6 +25,7 @@ use super::budget::{Charge, ReplyBudget, Unsent};
 use super::explain;
 use super::metrics::Timer;
 use super::multi::{reply_within, value_room};
+use super::overload::Weight;
 use super::trace::TraceParent;
 use super::{KvService, budget_of, caller_of};
 use crate::deadline::deadline_of;
@@ -82,8 +83,10 @@ impl KvService {
             serving.place_lease(&mut call);
         }
         let charge = rpc.budget.select(matches!(call, Call::TxnGet(_))).charge();
+        let _open = rpc.budget.calls.add();
         let attempt = || async {
-            let context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
+            let mut context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
+            context.weight = Weight::of_connection(rpc.budget.calls.get());
             match (
                 self.serve_locally(&rpc, &context, call.clone(), &charge).await,
                 self.serving.peek(),
@@ -213,6 +216,9 @@ impl KvService {
         charge: &Charge<'_>,
     ) -> Result<Answer, Error> {
         let serving = self.serving.get(&context.header)?;
+        if let Some(gate) = serving.overload_gate() {
+            gate.check(&call, context.weight, context.remaining(), |_| 0)?;
+        }
         let sample = self.observer.sample(&call, rpc.timer.started);
         let op = op_of(&call);
         if !rpc.has_routes && is_for_another_leader(serving, &context.header, &call) {

@@ -92,6 +92,10 @@ fn has_valid_counts(prepare: &[u8]) -> bool {
     })
 }
 
+pub(crate) fn is_prepare(operation: &[u8]) -> bool {
+    operation.first() == Some(&PREPARE)
+}
+
 /// Without TLS anyone can send a step, so it must not store what a `Txn` could not.
 pub(super) fn validate(
     request: v1::TxnStepRequest,

@@ -37,7 +37,8 @@ impl Group {
     /// applied when asked, so a revision that is still missing is lost (R5).
     ///
     /// # Errors
-    /// `NotLeader` on a follower if the read is not strict or no leader responds; `NoQuorum` on timeout.
+    /// `NotLeader` on a follower if the read is not strict or no leader responds. On timeout, `NoQuorum`, or
+    /// `Overloaded` if the lease is valid.
     pub async fn read_grant(&self, strict: bool, limit: Duration) -> Result<ReadGrant, Error> {
         // Only a redirect makes clients leave a distrusted replica that has handed over its leadership.
         if self.distrusted().is_some() && !self.is_leader() {
@@ -46,7 +47,12 @@ impl Group {
         self.check_trusted()?;
         let Ok(granted) = tokio::time::timeout(limit, self.grant_unless_destroyed(strict)).await
         else {
-            return Err(Error::refused(ErrorKind::NoQuorum));
+            // With a lease, a read that is not strict waits only for the entry that is being applied.
+            return Err(if strict {
+                Error::refused(ErrorKind::NoQuorum)
+            } else {
+                self.batcher.late()
+            });
         };
         // The replica may have been marked as corrupt during the wait.
         self.check_trusted()?;

@@ -29,6 +29,7 @@ use crate::host::load::Loader;
 use crate::host::options::Options;
 use crate::host::recovery::FROZEN;
 use crate::machine::Machine;
+use crate::overload::Overload;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::batcher::queue::QueueBudget;
 use crate::registry::Registry;
@@ -56,6 +57,7 @@ pub(super) struct Opener {
     pub(super) registry: Arc<Registry>,
     pub(super) loader: Arc<Loader>,
     pub(super) queue_budget: Arc<QueueBudget>,
+    pub(super) overload: Arc<Overload>,
     pub(super) leader_changes: LeaderChanges,
     pub(super) weaken: Weakened,
 }
@@ -163,7 +165,8 @@ impl Opener {
             .await
             .map_err(|error| HostError::Raft(error.to_string()))?;
         let queue_budget = Arc::clone(&self.queue_budget);
-        let batcher = Batcher::new(Arc::clone(&replica), queue_budget, self.weaken);
+        let overload = Arc::clone(&self.overload);
+        let batcher = Batcher::new(Arc::clone(&replica), queue_budget, overload, self.weaken);
         let batcher = Arc::new(batcher);
         let links = Arc::clone(&self.links);
         Ok(Arc::new(Group {

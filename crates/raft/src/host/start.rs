@@ -161,6 +161,7 @@ impl Host {
                 registry: registry(),
                 loader: Arc::clone(&loader),
                 queue_budget: Arc::new(QueueBudget::new(options.queue_bytes)),
+                overload: Arc::default(),
                 leader_changes: Arc::default(),
                 weaken,
             },

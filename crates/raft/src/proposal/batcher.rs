@@ -9,7 +9,7 @@
 //! an entry or because its deadline has passed, so [`MayHaveApplied::No`](annulus_types::MayHaveApplied::No) after a
 //! deadline is certain. Once it is in flight, only the log decides. One timer covers all deadlines.
 //!
-//! - Leader with a valid lease: the operation is proposed.
+//! - Leader with a valid lease: the operation is proposed, unless its deadline passes first (`Overloaded`, not applied).
 //! - Leader without a valid lease: it waits for the lease, a new leader, or its deadline (`NoQuorum`, not applied).
 //! - Leader that is held for a backup (`hold`): it waits until the hold ends.
 //! - Not the leader: it fails immediately with `NotLeader` and a leader hint (not applied).
@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_types::limits::OVERLOAD_RETRY_MS;
 use annulus_types::{Error, ErrorKind, Limit, ShardId};
 use annulus_wal::Vote;
 use bytes::Bytes;
@@ -43,6 +44,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::entry::Operation;
+use crate::overload::Overload;
 use crate::proposal::batcher::clock::GroupClock;
 use crate::proposal::batcher::queue::{Queue, QueueBudget, QueuedOperation};
 use crate::proposal::{Answer, Proposal, Proposed, refuse};
@@ -55,6 +57,9 @@ const MAX_PACED_WAIT_US: u64 = 500_000;
 const MIN_PACED_BYTES: usize = 512;
 /// A shorter queue takes any operation, so that small ones cannot keep out a deletion.
 const MIN_BACKLOG_BYTES: usize = 64 << 10;
+
+/// The delay after a refusal by a node that is not overloaded.
+const RETRY_MS: u32 = 20;
 
 /// Pauses new proposals until dropped.
 pub(crate) struct PauseGuard<'a>(&'a Batcher);
@@ -70,6 +75,7 @@ impl Drop for PauseGuard<'_> {
 pub(crate) struct Batcher {
     replica: Arc<ReplicaState>,
     queue: Mutex<Queue>,
+    overload: Arc<Overload>,
     wake: Notify,
     /// The number of active pauses, for a leadership transfer (H3), a version upgrade (W8), a split (S4) or a merge.
     pauses: AtomicUsize,
@@ -82,11 +88,13 @@ impl Batcher {
     pub(crate) fn new(
         replica: Arc<ReplicaState>,
         queue_budget: Arc<QueueBudget>,
+        overload: Arc<Overload>,
         weaken: Weakened,
     ) -> Self {
         Self {
             replica,
             queue: Mutex::new(Queue::new(queue_budget)),
+            overload,
             wake: Notify::new(),
             pauses: AtomicUsize::new(0),
             in_flight: watch::Sender::new(false),
@@ -108,6 +116,12 @@ impl Batcher {
     /// The number and total size of the queued operations.
     pub(crate) fn queued(&self) -> (usize, usize) {
         self.queue.lock().size()
+    }
+
+    pub(crate) fn predicted_wait(&self, more: usize) -> Duration {
+        let queue = self.queue.lock();
+        let (operations, bytes) = queue.size();
+        queue.entries.predicted_wait(operations + more, bytes)
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -182,9 +196,27 @@ impl Batcher {
             self.wake.notify_one();
         }
         if !refused.is_empty() {
-            let full = Error::overloaded(Limit::WriteQueue, 20);
-            refuse(refused, &if closed { self.replica.not_leader() } else { full });
+            refuse(refused, &if closed { self.replica.not_leader() } else { self.overloaded() });
         }
+    }
+
+    fn overloaded(&self) -> Error {
+        let is_on = self.overload.is_on(self.replica.clock.monotonic_us());
+        Error::overloaded(Limit::WriteQueue, if is_on { OVERLOAD_RETRY_MS } else { RETRY_MS })
+    }
+
+    /// The error for a call whose deadline has passed before it could start. A valid lease proves a quorum.
+    pub(crate) fn late(&self) -> Error {
+        if self.replica.lease.is_valid(self.replica.clock.boot()) {
+            return self.overloaded();
+        }
+        Error::refused(ErrorKind::NoQuorum)
+    }
+
+    /// Records the timeout of operations, of which the first has arrived at `queued_us`.
+    fn note_timeout(&self, queued_us: u64) {
+        let now_us = self.replica.clock.monotonic_us();
+        self.queue.lock().entries.time_out(now_us - queued_us, &self.overload, now_us);
     }
 
     pub(crate) fn wake(&self) {
@@ -193,9 +225,16 @@ impl Batcher {
 
     /// Fails the queued operations whose deadline has passed. They will never be proposed.
     fn reject_expired(&self) {
-        let (late, parked) = self.queue.lock().take_expired(self.replica.clock.monotonic_us());
+        self.reject_expiring(self.replica.clock.monotonic_us());
+    }
+
+    fn reject_expiring(&self, by_us: u64) {
+        let (late, parked) = self.queue.lock().take_expired(by_us);
         refuse_blocked(parked);
-        refuse(late.into_iter().map(|next| next.answer), &Error::refused(ErrorKind::NoQuorum));
+        if let Some(queued_us) = late.iter().map(|next| next.queued_us).min() {
+            self.note_timeout(queued_us);
+            refuse(late.into_iter().map(|next| next.answer), &self.late());
+        }
     }
 
     /// The time until the next deadline, in the queue or at `in_flight_us`. The caller must check again by then.
@@ -207,7 +246,13 @@ impl Batcher {
 
     /// Dequeues the operations for one log entry, then reads its timestamp, which therefore follows all their arrivals.
     fn take_timed(&self, vote: Vote) -> (Vec<QueuedOperation>, u64) {
-        self.reject_expired();
+        let now_us = self.replica.clock.monotonic_us();
+        let mut by_us = now_us;
+        if self.overload.is_on(now_us) {
+            // An operation that would time out in flight is wasted work, and leaves its caller in doubt.
+            by_us += self.queue.lock().entries.take_expected_us();
+        }
+        self.reject_expiring(by_us);
         let taken = self.queue.lock().take_entry(self.replica.clock.monotonic_us());
         let group_time_ms = self.group_time(vote);
         (taken, group_time_ms)
@@ -224,7 +269,10 @@ impl Batcher {
 
 /// Fails operations that cannot wait for a lock any longer.
 fn refuse_blocked(blocked: Vec<QueuedOperation>) {
-    refuse(blocked.into_iter().map(|next| next.answer), &Error::overloaded(Limit::LockedKey, 20));
+    refuse(
+        blocked.into_iter().map(|next| next.answer),
+        &Error::overloaded(Limit::LockedKey, RETRY_MS),
+    );
 }
 
 #[cfg(test)]

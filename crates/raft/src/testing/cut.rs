@@ -147,7 +147,7 @@ async fn holds_exclude_each_other_and_a_lapsed_one_does_not_end_the_next() {
     let second = hold(&cluster, TIMEOUT);
     drop(first);
     let error = cluster.propose(1, "during", 2, ms(100)).await.unwrap_err();
-    assert_eq!(error, Error::refused(ErrorKind::NoQuorum));
+    assert_eq!(error, Error::overloaded(annulus_types::Limit::WriteQueue, 20));
     drop(second);
     cluster.propose(1, "later", 3, ms(100)).await.expect("dropping a hold ends it");
 }

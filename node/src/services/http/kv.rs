@@ -262,8 +262,7 @@ impl Call<'_> {
         }
         request.extensions_mut().insert(self.caller.clone());
         request.extensions_mut().insert(SingleAttempt);
-        // A connection has one request at a time.
-        request.extensions_mut().insert(self.api.replies.for_connection());
+        request.extensions_mut().insert(self.api.replies.for_request());
         request
     }
 

@@ -1,4 +1,4 @@
-//! The calls that a pipeline rejects for lack of room. Each costs only its id, because the node has no time to spare.
+//! The calls that a pipeline rejects as overloaded. Each costs only its id, because the node has no time to spare.
 
 use std::collections::VecDeque;
 
@@ -9,10 +9,15 @@ use annulus_types::Error;
 /// The number of answers that one reply message gets.
 const ANSWERS_PER_REPLY: usize = 2_048;
 
-/// The unanswered ids, in runs with the same error.
+pub(super) struct Refused {
+    id: u64,
+    retry_after_ms: u32,
+}
+
+/// The unanswered calls, in runs whose errors differ only in their delay.
 #[derive(Default)]
 pub(super) struct Shed {
-    runs: VecDeque<(Error, Vec<u64>)>,
+    runs: VecDeque<(Error, Vec<Refused>)>,
     count: usize,
 }
 
@@ -21,27 +26,33 @@ impl Shed {
         self.count
     }
 
-    pub(super) fn add(&mut self, error: &Error, mut ids: Vec<u64>) {
-        annulus_runtime::logging::log_failure("pipeline", error);
-        self.count += ids.len();
-        match self.runs.iter_mut().find(|(known, _)| known == error) {
-            Some((_, known)) => known.append(&mut ids),
-            None => self.runs.push_back((error.clone(), ids)),
+    pub(super) fn add(&mut self, error: &Error, ids: impl IntoIterator<Item = u64>) {
+        let is_alike = |known: &Error| {
+            known.limit() == error.limit() && known.may_have_applied == error.may_have_applied
+        };
+        let index = self.runs.iter().position(|(known, _)| is_alike(known)).unwrap_or_else(|| {
+            self.runs.push_back((error.clone(), Vec::new()));
+            self.runs.len() - 1
+        });
+        for id in ids {
+            self.runs[index].1.push(Refused { id, retry_after_ms: error.retry_after_ms });
+            self.count += 1;
         }
     }
 
     /// Adds some of the answers to a reply. Only the first has the sentence that describes the limit.
     pub(super) fn answer(&mut self, answers: &mut Vec<v1::PipelineAnswer>) {
-        let Some((error, mut ids)) = self.runs.pop_front() else { return };
-        let (mut detail, count) = (v1::ErrorDetail::from(&error), ids.len().min(ANSWERS_PER_REPLY));
-        answers.extend(ids.drain(..count).map(|id| {
+        let Some((error, mut calls)) = self.runs.pop_front() else { return };
+        let mut detail = v1::ErrorDetail::from(&error);
+        let count = calls.len().min(ANSWERS_PER_REPLY);
+        answers.extend(calls.drain(..count).map(|Refused { id, retry_after_ms }| {
             let limit_message = std::mem::take(&mut detail.limit_message);
-            let detail = v1::ErrorDetail { limit_message, ..detail.clone() };
+            let detail = v1::ErrorDetail { limit_message, retry_after_ms, ..detail.clone() };
             v1::PipelineAnswer { id, answer: Some(Answer::Error(detail)) }
         }));
         self.count -= count;
-        if !ids.is_empty() {
-            self.runs.push_back((error, ids));
+        if !calls.is_empty() {
+            self.runs.push_back((error, calls));
         }
     }
 }

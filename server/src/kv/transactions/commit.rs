@@ -6,7 +6,9 @@
 //! - Success is reported only once every participant has applied its writes (T4).
 
 use std::cmp::Reverse;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -14,7 +16,7 @@ use annulus_raft::Proposed;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, Role, ShardId, Token};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use super::coordinator::{Coordinator, STEP_TIMEOUT, late};
 use super::steps::until;
@@ -29,6 +31,8 @@ use crate::turns::Claim;
 
 /// The priority that a call gains each time its client sends it again, so that it does not start over.
 const RETRIES_PER_RESEND: u32 = 4;
+/// How long a coordinator finishes its intents before the resolver may help.
+const MAX_FINISH_ALONE: Duration = Duration::from_secs(1);
 const PAUSED: &str = "a backup paused transactions";
 
 /// The reply to `Decide`, and the receipts of the other participants that were written.
@@ -44,6 +48,9 @@ impl Serving {
         let (home, lease) = (write.token, write.lease);
         self.check_lease(context, home, lease).await?;
         let Routed { group, pending, .. } = self.route(write)?;
+        if let Some(gate) = self.overload_gate() {
+            gate.check_transaction(context.weight, context.remaining())?;
+        }
         let memory = self.transactions.reserve(mutation.plan.bytes, mutation.plan.parts.len())?;
         let explains = context.header.explain;
         let work = move |mut coordinator: Coordinator| async move {
@@ -105,8 +112,7 @@ impl Coordinator {
                 decided,
             ))
         });
-        // From here on, a participant that this node cannot reach may resolve its own intent.
-        self.serving.transactions.end(attempt.id);
+        self.serving.transactions.leave_commit(attempt.id);
         if decided.as_ref().is_err_and(|error| error.may_have_applied != MayHaveApplied::No) {
             self.votes.clear();
         }
@@ -116,13 +122,29 @@ impl Coordinator {
         }
         let Some(committed_by) = outcome.committed_by() else { return Ok((decided, Vec::new())) };
         let is_replay = committed_by != attempt.id;
-        let receipts = self.finish_all(plan, is_replay).await?;
+        let receipts = self.finish_while_active(plan, is_replay).await?;
         if !is_replay && !receipts.is_empty() {
             // The first poll queues the operation. If it fails, the resolver repeats it.
             let forget = Op::Forget(Forget { token: attempt.home, attempt: attempt.id });
             self.group.propose(shard, forget.encode(), STEP_TIMEOUT).now_or_never();
         }
         Ok((decided, receipts))
+    }
+
+    /// Keeps the attempt active for a while, so that the resolver does not repeat the work. After that, a participant
+    /// that this node cannot reach may resolve its own intent.
+    async fn finish_while_active(
+        &mut self,
+        plan: &Plan,
+        is_replay: bool,
+    ) -> Result<Vec<v1::Receipt>, Error> {
+        let (serving, attempt) = (Arc::clone(&self.serving), self.attempt.id);
+        let mut finishing = pin!(self.finish_all(plan, is_replay));
+        if let Ok(result) = timeout(MAX_FINISH_ALONE, &mut finishing).await {
+            return result;
+        }
+        serving.transactions.end(attempt);
+        finishing.await
     }
 
     /// Applies the intents. A replay aborts them instead, and its receipts cover the writes of the original.

@@ -19,7 +19,9 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::until;
+use crate::counter::Counted;
 use crate::intents::{Attempt, Part};
+use crate::kv::overload::Weight;
 use crate::operation::{Finish, Op, Prepare, Vote};
 use crate::outcome::Outcome;
 use crate::serving::{Serving, stale_route};
@@ -46,6 +48,7 @@ pub(super) struct Coordinator {
     pub(super) decides_at: Option<(Token, Claim)>,
     /// Retries after a conflict keep the turn, so that a call queues once.
     turn: Option<Turn>,
+    running: Option<Counted>,
     memory: OwnedSemaphorePermit,
 }
 
@@ -66,6 +69,7 @@ impl Coordinator {
             votes: BTreeMap::new(),
             decides_at: None,
             turn: None,
+            running: Some(serving.transactions.running.add()),
             memory,
         }
     }
@@ -195,7 +199,9 @@ impl Coordinator {
 
     /// Collects a vote from every participant. If a failed step stores an intent after all, the resolver aborts it.
     pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
+        self.running = None;
         self.queue(parts).await?;
+        self.running = Some(self.serving.transactions.running.add());
         // A coordinator that was deposed or sealed meanwhile would lock in vain.
         self.grant().await?;
         let (attempt, deadline) = (self.attempt, self.step_deadline());
@@ -212,7 +218,13 @@ impl Coordinator {
                 }
                 Ok(_) => result = result.and(Err(locked_key())),
                 Err(error) => {
-                    let error = aborted_by(error);
+                    let mut error = aborted_by(error);
+                    if matches!(error.kind, ErrorKind::DeadlineExceeded { .. })
+                        && let Some(gate) = self.serving.overload_gate()
+                    {
+                        // The participant is probably only busy, and another attempt would add to its load.
+                        error = gate.refuse(Limit::Transactions, Weight::Heavy);
+                    }
                     if is_timeout(&error) {
                         let group = self.serving.group_of(*token);
                         self.serving.transactions.unavailable.lock().extend(group);
@@ -246,12 +258,17 @@ impl Coordinator {
         if !self.votes.is_empty() {
             self.release().await;
         }
+        if result.is_ok() {
+            self.serving.transactions.note_result(self.serving.env.clock.monotonic_us());
+        }
         let Err(error @ Error { may_have_applied: MayHaveApplied::No, .. }) = &result else {
             return Some(result);
         };
         let is_conflict = error.limit() == Some(Limit::LockedKey);
         self.serving.transactions.stats.lock().conflicts += u64::from(is_conflict);
-        let is_transient = is_conflict || is_timeout(error);
+        // A backup's hold or a long sync can use up a step's time in a queue, on a node that is not overloaded.
+        let was_held = error.limit() == Some(Limit::WriteQueue) && !error.asks_for_less();
+        let is_transient = is_conflict || was_held || is_timeout(error);
         let max_us = MIN_BACKOFF_US << self.attempt.retries.min(MAX_BACKOFF_DOUBLINGS);
         let backoff = Duration::from_micros(self.serving.env.random.below(max_us));
         if !is_transient

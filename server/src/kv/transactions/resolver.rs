@@ -27,6 +27,8 @@ use crate::transactions::Unfinished;
 
 const TICK: Duration = Duration::from_millis(250);
 const SLOW_AFTER: Duration = Duration::from_millis(500);
+/// On an overloaded node, a live coordinator can need this long, and helping it would only add work.
+const OVERLOAD_GRACE: Duration = Duration::from_secs(1);
 /// Applies to each group that jobs wait for, so that an unavailable one does not delay the others.
 const MAX_JOBS: usize = 4_096;
 
@@ -107,11 +109,14 @@ impl Serving {
         let (mut before, now) = (std::mem::take(seen), Instant::now());
         let (mut due, mut per_group) = (Vec::new(), BTreeMap::new());
         let (mut slow, mut stalled) = (BTreeSet::new(), BTreeMap::new());
-        let patience = SLOW_AFTER + self.host.round_trip() * 2;
+        let grace = if self.is_overloaded() { OVERLOAD_GRACE } else { Duration::ZERO };
+        let patience = SLOW_AFTER + self.host.round_trip() * 2 + grace * 2;
         for (shard, group, feed) in self.led_shards() {
             let mut note = |id, waits_for, leftover: &dyn Fn() -> Leftover| {
                 let known = before.remove(&id);
-                if let Some(Sighting { waits_for, .. }) = known {
+                if let Some(Sighting { waits_for, answered, .. }) = known
+                    && now.saturating_duration_since(answered) >= grace
+                {
                     let jobs = per_group.entry(self.group_of(waits_for)).or_insert(0);
                     *jobs += 1;
                     due.extend((*jobs <= MAX_JOBS).then(|| (id, leftover())));

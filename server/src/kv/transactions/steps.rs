@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::forwarding::should_forward;
 use crate::kv::admit::Write;
+use crate::kv::overload::Weight;
 use crate::kv::write::{MismatchedOutcome, Routed};
 use crate::operation::{Finish, Op, txn_step};
 use crate::outcome::Outcome;
@@ -34,6 +35,9 @@ impl Serving {
                 let write =
                     Write::new(request.spec(), token, &op, body, Box::new(txn_step::answer));
                 let Routed { group, body, pending } = self.route(write)?;
+                if is_prepare && let Some(gate) = self.overload_gate() {
+                    gate.check_write(&group, 0, Weight::Prepare, until(deadline))?;
+                }
                 let applied = group.propose(pending.shard, body, until(deadline)).await;
                 pending.finish(self, applied)
             };

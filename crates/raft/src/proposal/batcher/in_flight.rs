@@ -49,14 +49,16 @@ impl InFlight {
         waiting.map(|next| next.deadline_us).min().unwrap_or(u64::MAX)
     }
 
-    /// Fails in-flight operations past their deadline with `OutcomeUnknown`. Returns the next deadline.
-    pub(super) fn time_out(&mut self, now_us: u64) -> u64 {
-        let late = self.waiters.iter_mut().filter(|next| next.deadline_us <= now_us);
+    /// Fails in-flight operations past their deadline with `OutcomeUnknown`. Returns when the first of them arrived.
+    pub(super) fn time_out(&mut self, now_us: u64) -> Option<u64> {
+        let is_late = |next: &&mut Waiter| next.deadline_us <= now_us && next.answer.is_some();
+        let mut late = self.waiters.iter_mut().filter(is_late).peekable();
+        let queued_us = late.peek()?.queued_us;
         refuse(
             late.filter_map(|next| next.answer.take()),
             &Error::unknown(ErrorKind::OutcomeUnknown),
         );
-        self.earliest_us()
+        Some(queued_us)
     }
 
     /// Requeues the operations of an entry that was never appended, in their original order.

@@ -14,6 +14,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_runtime::Blocking;
@@ -178,6 +179,9 @@ impl Proposer<'_> {
             if is_time_due || has_operations {
                 let is_applied = self.propose_one(vote, taken, time_ms).await;
                 let ended_us = batcher.replica.clock.monotonic_us();
+                let committed_us = batcher.replica.progress.committed_us.load(Ordering::Relaxed);
+                let apply_us = ended_us.saturating_sub(committed_us.max(began_us));
+                batcher.queue.lock().entries.end(is_applied.then_some(apply_us), ended_us);
                 if is_applied {
                     let applied = batcher.replica.progress.applied();
                     let next = self.pacer.after(applied, began_us, ended_us);
@@ -231,7 +235,10 @@ impl Proposer<'_> {
                 }
                 () = sleep_for(next_late) => {
                     batcher.reject_expired();
-                    late_us = in_flight.time_out(batcher.replica.clock.monotonic_us());
+                    if let Some(queued_us) = in_flight.time_out(batcher.replica.clock.monotonic_us()) {
+                        batcher.note_timeout(queued_us);
+                    }
+                    late_us = in_flight.earliest_us();
                 }
             }
         }

@@ -13,6 +13,7 @@ use annulus_types::limits::{ENTRY_BYTES, GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIO
 use bytes::Bytes;
 
 use crate::entry::{OPERATION_OVERHEAD, Operation};
+use crate::overload::Entries;
 use crate::proposal::Answer;
 
 pub(super) struct QueuedOperation {
@@ -68,6 +69,7 @@ pub(super) struct Queue {
     pub(super) closed: bool,
     /// Nothing is dequeued for an entry before this time (R6).
     pub(super) held_until_us: u64,
+    pub(super) entries: Entries,
 }
 
 impl Drop for Queue {
@@ -90,6 +92,7 @@ impl Queue {
             busy: false,
             closed: false,
             held_until_us: 0,
+            entries: Entries::default(),
         }
     }
 
@@ -153,12 +156,18 @@ impl Queue {
         let mut taken = Vec::new();
         let mut bytes = 0;
         let is_held = self.held_until_us > now_us;
-        while !is_held && let Some(next) = self.waiting.front() {
-            bytes += next.size();
-            if !taken.is_empty() && bytes > ENTRY_BYTES {
+        let max_operations = if is_held { 0 } else { self.entries.max_operations() };
+        while taken.len() < max_operations
+            && let Some(next) = self.waiting.front()
+        {
+            if !taken.is_empty() && bytes + next.size() > ENTRY_BYTES {
                 break;
             }
+            bytes += next.size();
             taken.extend(self.pop());
+        }
+        if !taken.is_empty() {
+            self.entries.start(taken.len(), bytes, now_us);
         }
         self.busy = true;
         taken

@@ -25,7 +25,8 @@ fn batcher() -> Batcher {
     let timing = LeaseTiming { promise: span, silence: span };
     let lease = LeaderLease::new(LeaseState::new(ME, timing, Weakened::default()));
     let replica = ReplicaState::new(GroupId(1), ME, clock, lease, span, false);
-    Batcher::new(Arc::new(replica), Arc::new(QueueBudget::new(3)), Weakened::default())
+    let budget = Arc::new(QueueBudget::new(3));
+    Batcher::new(Arc::new(replica), budget, Arc::default(), Weakened::default())
 }
 
 fn queued(body: &'static str) -> QueuedOperation {

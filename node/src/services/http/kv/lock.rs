@@ -74,7 +74,7 @@ impl Drop for Abandoned<'_> {
             for _ in 0..REVOKE_ATTEMPTS {
                 let mut request = Request::new(revoke.clone());
                 request.extensions_mut().insert(node.clone());
-                request.extensions_mut().insert(replies.for_connection());
+                request.extensions_mut().insert(replies.for_request());
                 if kv.revoke_lease(request).await.is_ok()
                     || timeout(REVOKE_PAUSE, tasks.stop_requested()).await.is_ok()
                 {

@@ -38,7 +38,7 @@ impl Call<'_> {
         let sizes = file.changes.iter().map(|(_, step)| step.key().len() * MAX_ESCAPE_BYTES);
         let reply_bytes = sizes.map(|key_bytes| key_bytes + REPLY_BYTES_PER_CHANGE).sum();
         let (budget, deadline) =
-            (self.api.replies.for_connection(), Instant::now() + self.input.timeout);
+            (self.api.replies.for_request(), Instant::now() + self.input.timeout);
         let unsent = budget.reserve_reply(reply_bytes, deadline).await?;
         self.input.timeout = deadline.saturating_duration_since(Instant::now());
 

@@ -1,0 +1,58 @@
+//! Tests of when a leader counts as overloaded, and of what it then tells its callers.
+
+use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied};
+use futures_util::future::join_all;
+
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass};
+use crate::weaken::Weakened;
+
+async fn cluster_with_syncs_of(sync_ms: u64) -> TestCluster {
+    let cluster = TestCluster::new(3, 811, Weakened::default()).await;
+    cluster.propose(1, "x", 0, TIMEOUT).await.expect("the cluster works");
+    for node in 1..=3 {
+        cluster.set_sync_time(node, ms(sync_ms));
+    }
+    cluster
+}
+
+fn is_overloaded(cluster: &TestCluster) -> bool {
+    let host = cluster.host(1);
+    host.overload().is_on(host.env.clock.monotonic_us())
+}
+
+/// Proposes a write every 50 ms, and returns the errors.
+async fn offer(cluster: &TestCluster, writes: u64, limit_ms: u64) -> Vec<Error> {
+    let write = |number| async move {
+        pass(ms(50 * number)).await;
+        cluster.propose(1, "x", number, ms(limit_ms)).await.err()
+    };
+    join_all((0..writes).map(write)).await.into_iter().flatten().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_entries_are_no_overload_until_operations_time_out_in_two_in_a_row() {
+    let cluster = cluster_with_syncs_of(400).await;
+    assert_eq!(offer(&cluster, 40, 2_000).await, []);
+    assert!(!is_overloaded(&cluster), "nothing has timed out");
+    assert!(!offer(&cluster, 40, 300).await.is_empty());
+    assert!(!is_overloaded(&cluster), "short deadlines say nothing about the load");
+
+    let errors = offer(&cluster, 60, 600).await;
+    assert!(is_overloaded(&cluster));
+    let is_refused =
+        |error: &Error| error.asks_for_less() && error.may_have_applied == MayHaveApplied::No;
+    assert!(errors.iter().any(is_refused), "hopeless operations stay out of the log: {errors:?}");
+    assert!(errors.iter().all(|error| error.kind != ErrorKind::NoQuorum), "{errors:?}");
+
+    pass(ms(5_000)).await;
+    assert!(!is_overloaded(&cluster), "the overload ends by itself");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_stalled_entry_is_no_overload_and_its_leader_does_not_blame_the_quorum() {
+    let cluster = cluster_with_syncs_of(1_500).await;
+    let errors = offer(&cluster, 10, 700).await;
+    assert_eq!(errors[0].kind, ErrorKind::OutcomeUnknown);
+    assert_eq!(errors[1..], vec![Error::overloaded(Limit::WriteQueue, 20); 9]);
+    assert!(!is_overloaded(&cluster));
+}
