@@ -39,6 +39,9 @@ use crate::channels::{CallRequest, Connection, Limits};
 use crate::retry::{Failure, MAX_STATUS_RESERVE, is_denial};
 use crate::wire::kv;
 
+/// The pipeline counts as behind for this long after a call that found it full has run out of time.
+const BEHIND_US: u64 = 5_000_000;
+
 /// Whether the pipeline accepts calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
@@ -62,6 +65,7 @@ struct Shared {
     urgent_permits: Semaphore,
     /// The time that the node took for the last call that found the pipeline full.
     full_latency_us: AtomicU64,
+    behind_until_us: AtomicU64,
     state: Mutex<State>,
     /// Notified when the number of calls in flight rises from zero, and when the pipeline closes.
     changed: Notify,
@@ -80,6 +84,7 @@ impl Pipeline {
             permits: Semaphore::new(MAX_PERMITS),
             urgent_permits: Semaphore::new(URGENT_PERMITS),
             full_latency_us: AtomicU64::new(0),
+            behind_until_us: AtomicU64::new(0),
             state: Mutex::new(state),
             changed: Notify::new(),
         });
@@ -104,11 +109,12 @@ impl Pipeline {
         let deadline_us = began_us.saturating_add(micros(limits.total));
         let work_us = micros(limits.work);
         let mut guard = CancelGuard { shared, id: None };
+        let (mut has_waited, mut sent_us) = (false, None);
         let carried = async {
-            let mut sent_us = None;
             let _permits = match shared.permits.try_acquire_many(permits_for(bytes)) {
                 Ok(permits) => Ok(permits),
                 Err(_) => {
+                    has_waited = true;
                     let permits = Box::pin(shared.wait_for_permits(bytes, request.is_urgent)).await;
                     let now_us = shared.clock.monotonic_us();
                     if !request.is_urgent && shared.is_hopeless(began_us, now_us, deadline_us) {
@@ -123,12 +129,19 @@ impl Pipeline {
                 shared.add(Outgoing { request: request.clone(), end_us, work_us, bytes }, end);
             let end = ended.await;
             guard.id = None;
-            if let Some(sent_us) = sent_us {
-                shared.full_latency_us.store(shared.clock.monotonic_us() - sent_us, Relaxed);
-            }
             end.unwrap_or(Outcome::Broken)
         };
         let ended = shared.connection.wait(bytes, limits, pin!(carried)).await;
+        if has_waited {
+            let now_us = shared.clock.monotonic_us();
+            match (&ended, sent_us) {
+                (Ok(Outcome::Hopeless) | Err(_), _) => {
+                    shared.behind_until_us.store(now_us + BEHIND_US, Relaxed);
+                }
+                (Ok(_), Some(sent_us)) => shared.full_latency_us.store(now_us - sent_us, Relaxed),
+                (Ok(_), None) => {}
+            }
+        }
         match ended {
             Err(_) if !guard.cancel() => Ok(Outcome::QueueTimeout),
             ended => ended,
@@ -184,10 +197,12 @@ impl Shared {
     /// Whether a call has waited so long that its reply would probably come too late. If such calls were sent, a node
     /// that is offered too much would serve only calls that have been given up.
     ///
-    /// A call that has used less than a quarter of its time is always sent, so that the latency is measured again.
+    /// No call is hopeless until one has really timed out, because a burst may only have met a stall. A call that has
+    /// used less than a quarter of its time is always sent, so that the latency is measured again.
     fn is_hopeless(&self, began_us: u64, now_us: u64, deadline_us: u64) -> bool {
         let needed_us = self.full_latency_us.load(Relaxed) * 3 / 2;
-        now_us + needed_us.min((deadline_us - began_us) / 4 * 3) > deadline_us
+        now_us < self.behind_until_us.load(Relaxed)
+            && now_us + needed_us.min((deadline_us - began_us) / 4 * 3) > deadline_us
     }
 
     /// Queues a call and returns its id. Fails the call immediately if the pipeline is not open.

@@ -279,10 +279,12 @@ impl Retry {
 
     /// Records a timeout that applied nothing, unless an earlier failure is more informative.
     fn timed_out(&mut self, error: Error) {
+        let is_refusal = |last: &Error| {
+            matches!(last.limit(), Some(Limit::Rate | Limit::WriteQueue | Limit::Transactions))
+        };
         let is_explained = self.last.as_ref().is_some_and(|last| {
             matches!(last.kind, ErrorKind::TooStale { .. })
-                || (last.limit() == Some(Limit::Rate) && !self.saw_outage)
-                || last.asks_for_less()
+                || (is_refusal(last) && !self.saw_outage)
         });
         if !is_explained {
             self.last =

@@ -199,7 +199,7 @@ impl HeldGroup {
         if !group.weaken.is(Weaken::CutWithoutGrant) {
             let granted = group.read_grant(false, self.guard.left()).await;
             granted.map_err(|error| match error.kind {
-                ErrorKind::NoQuorum => lapsed(group.id()),
+                ErrorKind::NoQuorum | ErrorKind::Overloaded => lapsed(group.id()),
                 ErrorKind::NotLeader { .. } => leader_changed(group.id()),
                 _ => error,
             })?;

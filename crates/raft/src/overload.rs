@@ -4,8 +4,8 @@
 //! its work has been done. A deep queue alone proves nothing, because a healthy node serves bursts that way, so a node
 //! counts as overloaded only once operations time out.
 //!
-//! An entry is *late* if an operation times out while it is in flight. One late entry may be a stall. Two in a row
-//! show that the group works and still falls behind.
+//! An entry is *late* if an operation times out while it is in flight. One late entry may be a stall, whose backlog a
+//! healthy group clears at once. If timeouts go on after it, the group works and still falls behind.
 //!
 //! Invariant: a node on which no operation times out is never overloaded.
 
@@ -14,6 +14,10 @@ use std::time::Duration;
 
 /// An operation that times out sooner had a short deadline, which says nothing about the load.
 const MIN_LATE_WAIT_US: u64 = 500_000;
+/// Timeouts must go on for this long after the first late entry.
+const CATCH_UP_US: u64 = 250_000;
+/// Late entries that are further apart than this have nothing to do with each other.
+const MAX_LATE_GAP_US: u64 = 1_000_000;
 /// Overload ends after this time without a refusal or a late entry.
 const CALM_US: u64 = 5_000_000;
 /// A rate is measured over at least this time, because a CPU quota lets a node run in short, fast bursts.
@@ -102,7 +106,8 @@ pub(crate) struct Entries {
     took_us: u64,
     max_operations: Option<usize>,
     is_late: bool,
-    follows_late: bool,
+    /// When the first and the last of the recent late entries ended.
+    late_us: Option<(u64, u64)>,
 }
 
 impl Entries {
@@ -119,11 +124,15 @@ impl Entries {
     pub(crate) fn start(&mut self, operations: usize, bytes: usize, now_us: u64) {
         self.in_flight = Some((operations + bytes / BYTES_PER_WORK, now_us));
         self.operations = operations;
-        self.follows_late = std::mem::take(&mut self.is_late);
+        self.late_us.take_if(|(_, last_us)| now_us - *last_us > MAX_LATE_GAP_US);
     }
 
     /// Ends the entry in flight, if there is one. `apply_us` is `None` unless it has been applied.
     pub(crate) fn end(&mut self, apply_us: Option<u64>, now_us: u64) {
+        if std::mem::take(&mut self.is_late) {
+            let first_us = self.late_us.map_or(now_us, |(first_us, _)| first_us);
+            self.late_us = Some((first_us, now_us));
+        }
         let (Some((work, started_us)), Some(apply_us)) = (self.in_flight.take(), apply_us) else {
             return;
         };
@@ -137,15 +146,16 @@ impl Entries {
 
     /// Records that an operation has timed out after `waited_us`.
     pub(crate) fn time_out(&mut self, waited_us: u64, overload: &Overload, now_us: u64) {
-        if waited_us < MIN_LATE_WAIT_US || self.in_flight.is_none() || self.is_late {
+        if waited_us < MIN_LATE_WAIT_US || self.in_flight.is_none() {
             return;
         }
-        self.is_late = true;
-        if overload.is_on(now_us) {
+        let is_on = overload.is_on(now_us);
+        if is_on && !self.is_late {
             // The prediction was too hopeful, so the capacity has fallen since the best rate was measured.
             self.throughput.best = self.throughput.best.map(|rate| rate / 2.0);
-            overload.note(now_us);
-        } else if self.follows_late {
+        }
+        self.is_late = true;
+        if is_on || self.late_us.is_some_and(|(first_us, _)| now_us >= first_us + CATCH_UP_US) {
             overload.note(now_us);
         }
     }
@@ -193,6 +203,21 @@ mod tests {
         entries.time_out(SECOND_US, &overload, 2 * SECOND_US);
         entries.time_out(SECOND_US, &overload, 2 * SECOND_US);
         assert_eq!(entries.predicted_wait(144, 1 << 20), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn overload_needs_timeouts_that_go_on_after_a_late_entry() {
+        let (mut entries, overload) = (Entries::default(), Overload::default());
+        let mut is_on_after_late_entry = |start_ms: u64, end_ms: u64| {
+            entries.start(1, 0, start_ms * 1_000);
+            entries.time_out(SECOND_US, &overload, end_ms * 1_000);
+            entries.end(Some(0), end_ms * 1_000);
+            overload.is_on(end_ms * 1_000)
+        };
+        assert!(!is_on_after_late_entry(0, 3_000), "a stall");
+        assert!(!is_on_after_late_entry(3_000, 3_050), "the backlog of that stall");
+        assert!(!is_on_after_late_entry(5_000, 8_000), "another stall");
+        assert!(is_on_after_late_entry(8_000, 8_300));
     }
 
     #[test]

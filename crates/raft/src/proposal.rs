@@ -40,6 +40,8 @@ pub struct Proposal {
     pub body: Bytes,
     /// How long the caller waits for the result.
     pub limit: Duration,
+    /// Whether an overloaded leader may fail the operation early, once it would probably time out in flight.
+    pub is_sheddable: bool,
     pub answer: Answer,
 }
 

@@ -13,7 +13,7 @@ use crate::limits::{
     NODE_QUEUED_READS, OVERLOAD_RETRY_MS, PIPELINE_BYTES, PIPELINE_CALLS, SHARD_LEASES,
     SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE, WRITER_MIN_IDLE,
 };
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, MayHaveApplied};
 
 const DELAY_STEP_MS: u32 = 20;
 /// The name of the limit on the memory for requests.
@@ -242,6 +242,7 @@ impl Error {
     pub fn asks_for_less(&self) -> bool {
         matches!(self.limit(), Some(Limit::WriteQueue | Limit::Transactions))
             && self.retry_after_ms >= OVERLOAD_RETRY_MS
+            && self.may_have_applied == MayHaveApplied::No
     }
 }
 

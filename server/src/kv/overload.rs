@@ -16,6 +16,7 @@ use std::time::Duration;
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::Group;
+use annulus_runtime::Random;
 use annulus_types::{Error, Limit, token_of};
 use bytes::Bytes;
 
@@ -24,12 +25,11 @@ use crate::serving::Serving;
 
 /// The most open calls that the connection of a light caller has.
 const MAX_LIGHT_CALLS: usize = 32;
-const LIGHT_RETRY_MS: u32 = 20;
-const WRITE: Allowance = Allowance { heavy_percent: 25, light_percent: 50, round_trips: 2 };
-/// A transaction waits for three entries in a row, and a lower share would make them too short to be efficient.
-const TRANSACTION: Allowance = Allowance { heavy_percent: 40, light_percent: 55, round_trips: 6 };
-/// A longer deadline earns no longer wait, or a patient caller would fill the queue beyond the others' deadlines.
-const MAX_COUNTED_TIME: Duration = Duration::from_secs(2);
+const SHORT_RETRY_MS: u32 = 20;
+/// A light caller's transaction must fit three of these waits into its attempt of about 2 s.
+const WRITE: Allowance = Allowance { heavy_ms: 350, light_ms: 900, round_trips: 2 };
+/// A transaction waits for three entries in a row, and less time would make them too short to be efficient.
+const TRANSACTION: Allowance = Allowance { heavy_ms: 750, light_ms: 1_000, round_trips: 6 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Weight {
@@ -43,27 +43,55 @@ impl Weight {
     pub(super) fn of_connection(open_calls: usize) -> Self {
         if open_calls <= MAX_LIGHT_CALLS { Self::Light } else { Self::Heavy }
     }
+
+    /// The refusal of a call for which there is no room.
+    pub(super) fn refusal(self, limit: Limit, random: &Random) -> Error {
+        match self {
+            Self::Light => Error::overloaded(limit, SHORT_RETRY_MS),
+            Self::Heavy | Self::Prepare => Error::asking_for_less(limit, random.u64()),
+        }
+    }
 }
 
-/// How long a call may be predicted to wait.
+/// How long a call may be predicted to wait. A long deadline earns no more, or a patient caller would fill the queue
+/// beyond the others' deadlines.
 struct Allowance {
-    /// The shares of the remaining time.
-    heavy_percent: u32,
-    light_percent: u32,
+    heavy_ms: u64,
+    light_ms: u64,
     /// The call may take this many round trips between nodes besides.
     round_trips: u32,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Admit,
+    /// The node has room, but this call has too little time. That is no reason for others to send less.
+    TooLate,
+    Full,
+}
+
 impl Allowance {
-    fn max_wait(&self, weight: Weight, remaining: Duration, round_trip: Duration) -> Duration {
-        let most = remaining * 3 / 4;
-        let percent = match weight {
-            Weight::Heavy => self.heavy_percent,
-            Weight::Light => self.light_percent,
-            Weight::Prepare => return most,
+    fn judge(
+        &self,
+        wait: Duration,
+        weight: Weight,
+        remaining: Duration,
+        round_trip: Duration,
+    ) -> Verdict {
+        let max_wait = |ms| Duration::from_millis(ms) + round_trip * self.round_trips;
+        let is_full = wait > max_wait(self.heavy_ms);
+        let fits = match weight {
+            Weight::Heavy => !is_full && wait <= remaining * 3 / 5,
+            Weight::Light => wait <= max_wait(self.light_ms) && wait <= remaining * 3 / 5,
+            Weight::Prepare => wait <= remaining * 3 / 4,
         };
-        let share = remaining.min(MAX_COUNTED_TIME) * percent / 100;
-        most.min(share + round_trip * self.round_trips)
+        if fits {
+            Verdict::Admit
+        } else if is_full {
+            Verdict::Full
+        } else {
+            Verdict::TooLate
+        }
     }
 }
 
@@ -125,10 +153,9 @@ impl Gate<'_> {
         weight: Weight,
         remaining: Duration,
     ) -> Result<(), Error> {
-        if group.predicted_wait(unqueued) > WRITE.max_wait(weight, remaining, self.round_trip) {
-            return Err(self.refuse(Limit::WriteQueue, weight));
-        }
-        Ok(())
+        let verdict =
+            WRITE.judge(group.predicted_wait(unqueued), weight, remaining, self.round_trip);
+        self.enforce(&verdict, Limit::WriteQueue, weight)
     }
 
     pub(super) fn check_transaction(
@@ -137,18 +164,19 @@ impl Gate<'_> {
         remaining: Duration,
     ) -> Result<(), Error> {
         let wait = self.serving.transactions.predicted_wait();
-        if wait > TRANSACTION.max_wait(weight, remaining, self.round_trip) {
-            return Err(self.refuse(Limit::Transactions, weight));
-        }
-        Ok(())
+        let verdict = TRANSACTION.judge(wait, weight, remaining, self.round_trip);
+        self.enforce(&verdict, Limit::Transactions, weight)
     }
 
-    pub(super) fn refuse(&self, limit: Limit, weight: Weight) -> Error {
-        self.serving.host.overload().note(self.now_us);
-        if weight == Weight::Light {
-            return Error::overloaded(limit, LIGHT_RETRY_MS);
+    fn enforce(&self, verdict: &Verdict, limit: Limit, weight: Weight) -> Result<(), Error> {
+        match verdict {
+            Verdict::Admit => Ok(()),
+            Verdict::TooLate => Err(Error::overloaded(limit, SHORT_RETRY_MS)),
+            Verdict::Full => {
+                self.serving.host.overload().note(self.now_us);
+                Err(weight.refusal(limit, &self.serving.env.random))
+            }
         }
-        Error::asking_for_less(limit, self.serving.env.random.u64())
     }
 }
 
@@ -156,23 +184,28 @@ impl Gate<'_> {
 mod tests {
     use super::*;
 
-    const fn ms(span: u64) -> Duration {
-        Duration::from_millis(span)
+    fn judge(wait_ms: u64, weight: Weight, remaining_ms: u64, round_trip_ms: u64) -> Verdict {
+        let ms = Duration::from_millis;
+        WRITE.judge(ms(wait_ms), weight, ms(remaining_ms), ms(round_trip_ms))
     }
 
     #[test]
-    fn no_heavy_caller_can_fill_the_queue_beyond_what_a_light_caller_or_a_prepare_may_wait() {
-        let max_wait = |weight, remaining| WRITE.max_wait(weight, remaining, Duration::ZERO);
-        let patient = max_wait(Weight::Heavy, ms(60_000));
-        assert_eq!(patient, ms(500));
+    fn queue_that_is_full_for_any_heavy_caller_has_room_for_a_light_one_and_for_a_prepare() {
+        assert_eq!(judge(350, Weight::Heavy, 1_800, 0), Verdict::Admit);
+        assert_eq!(judge(500, Weight::Heavy, 60_000, 0), Verdict::Full);
         // These are the times that the Rust client's first attempt leaves.
-        assert!(max_wait(Weight::Light, ms(1_800)) > patient);
-        assert!(max_wait(Weight::Prepare, ms(810)) > patient);
+        assert_eq!(judge(500, Weight::Light, 1_800, 0), Verdict::Admit);
+        assert_eq!(judge(500, Weight::Prepare, 810, 0), Verdict::Admit);
+        assert_eq!(judge(1_000, Weight::Light, 60_000, 0), Verdict::Full);
     }
 
     #[test]
-    fn distance_adds_to_the_wait_but_leaves_a_quarter_of_the_time() {
-        assert_eq!(WRITE.max_wait(Weight::Heavy, ms(2_000), ms(150)), ms(800));
-        assert_eq!(TRANSACTION.max_wait(Weight::Heavy, ms(2_000), ms(150)), ms(1_500));
+    fn short_deadline_does_not_prolong_the_overload() {
+        assert_eq!(judge(30, Weight::Heavy, 20, 0), Verdict::TooLate);
+    }
+
+    #[test]
+    fn distance_between_the_nodes_is_not_taken_for_a_queue() {
+        assert_eq!(judge(600, Weight::Heavy, 1_800, 150), Verdict::Admit);
     }
 }

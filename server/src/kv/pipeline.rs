@@ -15,13 +15,14 @@
 //! - While calls are outstanding, the node sends a message at least every [`PIPELINE_KEEPALIVE_INTERVAL`].
 //! - After an oversized or malformed message, the node answers the earlier calls and ends the stream with that error.
 
+mod batch;
 mod message;
 mod outbox;
 mod reads;
 mod remote;
 mod shed;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{self, Poll, ready};
@@ -31,18 +32,19 @@ use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
-use annulus_raft::{Group, Proposal};
+use annulus_raft::Proposal;
 use annulus_runtime::logging::log_failure;
 use annulus_types::limits::{
     PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_KEEPALIVE_INTERVAL, PIPELINE_MESSAGE_BYTES,
 };
-use annulus_types::{Error, ErrorKind, Limit, Token};
+use annulus_types::{Error, ErrorKind, Limit};
 use bytes::Bytes;
 use futures_util::Stream;
 use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use self::batch::WriteBatch;
 use self::message::Decoded;
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
@@ -85,35 +87,6 @@ struct OpenCall {
     charge: usize,
     message_bytes: usize,
     timer: Timer,
-}
-
-/// The writes of one request message.
-#[derive(Default)]
-struct WriteBatch {
-    proposals: Vec<(Arc<Group>, Vec<Proposal>)>,
-    /// The key hashes of rejected writes. Later writes with the same hash must not overtake them.
-    blocked: BTreeSet<Token>,
-    /// The writes that wait for a lease check, by key hash.
-    held: BTreeMap<Token, Vec<HeldWrite<OpenCall>>>,
-    /// How many more calls may start.
-    room: usize,
-    /// Whether the stream's own limit ended the room, rather than the node's request memory.
-    is_stream_full: bool,
-}
-
-impl WriteBatch {
-    fn count_for(&self, group: &Group) -> usize {
-        let found = self.proposals.iter().find(|(known, _)| known.id() == group.id());
-        found.map_or(0, |(_, proposals)| proposals.len())
-    }
-
-    fn check_order(&self, token: Option<Token>) -> Result<(), Error> {
-        if token.is_some_and(|token| self.blocked.contains(&token)) {
-            let reason = "an earlier write to this key in the same message was rejected";
-            return Err(Error::not_ready(reason));
-        }
-        Ok(())
-    }
 }
 
 /// The reply stream of one `Kv.Pipeline` RPC.
@@ -401,10 +374,10 @@ impl Pipeline {
         batch: &mut WriteBatch,
     ) -> Result<(), Error> {
         let Routed { group, body, pending } = serving.route(write)?;
-        let shard = pending.shard;
+        let (shard, is_sheddable) = (pending.shard, pending.spec.effect.is_mutation());
         let ticket = self.writes.insert((open, pending)) as u64;
         let answer = annulus_raft::Answer::to_outbox(Arc::clone(&self.outbox) as _, ticket);
-        let proposal = Proposal { shard, body, limit, answer };
+        let proposal = Proposal { shard, body, limit, is_sheddable, answer };
         match batch.proposals.iter_mut().find(|(known, _)| known.id() == group.id()) {
             Some((_, proposals)) => proposals.push(proposal),
             None => batch.proposals.push((group, vec![proposal])),

@@ -37,7 +37,7 @@ pub(super) struct PendingWrite {
     token: Token,
     requests: usize,
     replica: ReplicaId,
-    spec: &'static CallSpec,
+    pub(super) spec: &'static CallSpec,
     claimant: Option<Caller>,
     action: Option<Box<Action>>,
     refusal: Option<Box<Error>>,

@@ -2,6 +2,7 @@
 
 use annulus_types::limits::PIPELINE_CALLS;
 use annulus_types::{Error as NodeError, Limit};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::super::*;
@@ -9,6 +10,18 @@ use super::cluster::started;
 use super::fake::{Action, unknown};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The calls that fill a pipeline.
+const ROUND: usize = PIPELINE_CALLS - 64;
+
+type Gets = Vec<JoinHandle<Result<crate::Found, Error>>>;
+
+fn spawn_gets(client: &Client, count: usize, deadline: Duration) -> Gets {
+    (0..count).map(|_| tokio::spawn(client.get("k").deadline(deadline).into_future())).collect()
+}
+
+async fn errors_of(gets: Gets) -> Vec<Error> {
+    join_all(gets).await.into_iter().filter_map(|result| result.unwrap().err()).collect()
+}
 
 fn refusal() -> Action {
     Action::Reject(NodeError::asking_for_less(Limit::WriteQueue, 500))
@@ -59,21 +72,30 @@ async fn client_does_not_send_more_to_a_group_that_has_just_asked_for_less() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_overtakes_a_full_pipeline_and_calls_without_enough_time_are_not_sent() {
+async fn renewal_overtakes_a_full_pipeline() {
     let (cluster, client) = started().await;
-    let calls = 3 * PIPELINE_CALLS;
-    cluster.script(2, vec![Action::Delay(SECOND * 6 / 10); PIPELINE_CALLS - 64]);
-    let flood = (0..calls).map(|_| client.get("k").deadline(SECOND * 14 / 10).into_future());
-    let flood: Vec<_> = flood.map(tokio::spawn).collect();
+    cluster.script(2, vec![Action::Delay(SECOND); ROUND]);
+    let flood = spawn_gets(&client, 2 * ROUND, SECOND * 5);
     sleep(SECOND / 10).await;
     let start = Instant::now();
     client.for_renewals().get("lock").await.unwrap();
     assert!(start.elapsed() < SECOND / 10, "the renewal waited for {:?}", start.elapsed());
+    assert_eq!(errors_of(flood).await, []);
+}
 
-    cluster.script(2, vec![Action::Delay(SECOND * 6 / 10); calls]);
-    let results = join_all(flood).await;
-    let errors: Vec<_> = results.into_iter().filter_map(|result| result.unwrap().err()).collect();
-    assert_eq!(errors.len(), calls - 2 * (PIPELINE_CALLS - 64), "two rounds fit the deadline");
-    assert!(errors.iter().all(|error| error.limit() == Some(Limit::Pipeline)), "{}", errors[0]);
-    assert_eq!(cluster.received()[1], calls - errors.len() + 1);
+#[tokio::test(start_paused = true)]
+async fn calls_without_enough_time_are_not_sent_but_only_once_one_has_timed_out() {
+    let (cluster, client) = started().await;
+    let step = SECOND * 6 / 10;
+    cluster.script(2, vec![Action::Delay(step); 2 * ROUND]);
+    let burst = spawn_gets(&client, 2 * ROUND + 1, step * 2 + step / 3);
+    assert_eq!(errors_of(burst).await, [], "the last call is served in its remaining 0.2 s");
+
+    cluster.script(2, vec![Action::Delay(step); 3 * ROUND]);
+    let mut flood = spawn_gets(&client, 2 * ROUND + 1, step * 2 + step / 3);
+    flood.extend(spawn_gets(&client, 1, step / 2));
+    let before = cluster.received()[1];
+    let limits: Vec<_> = errors_of(flood).await.iter().map(Error::limit).collect();
+    assert_eq!(limits, [Some(Limit::Pipeline), None]);
+    assert_eq!(cluster.received()[1] - before, 2 * ROUND);
 }

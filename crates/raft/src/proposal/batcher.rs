@@ -36,7 +36,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_types::limits::OVERLOAD_RETRY_MS;
 use annulus_types::{Error, ErrorKind, Limit, ShardId};
 use annulus_wal::Vote;
 use bytes::Bytes;
@@ -58,7 +57,6 @@ const MIN_PACED_BYTES: usize = 512;
 /// A shorter queue takes any operation, so that small ones cannot keep out a deletion.
 const MIN_BACKLOG_BYTES: usize = 64 << 10;
 
-/// The delay after a refusal by a node that is not overloaded.
 const RETRY_MS: u32 = 20;
 
 /// Pauses new proposals until dropped.
@@ -154,7 +152,7 @@ impl Batcher {
         limit: Duration,
     ) -> Result<Proposed, Error> {
         let (answer, answered) = Answer::to_caller();
-        self.propose_all([Proposal { shard, body, limit, answer }]);
+        self.propose_all([Proposal { shard, body, limit, is_sheddable: false, answer }]);
         answered.await.unwrap_or_else(|_| Err(Error::unknown(ErrorKind::OutcomeUnknown)))
     }
 
@@ -172,11 +170,17 @@ impl Batcher {
         let mut refused = Vec::new();
         let (closed, waits) = {
             let mut queue = self.queue.lock();
-            for Proposal { shard, body, limit, answer } in proposals {
+            for Proposal { shard, body, limit, is_sheddable, answer } in proposals {
                 let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
                 let deadline_us = now_us.saturating_add(limit_us);
                 let operation = Operation { shard, body };
-                let next = QueuedOperation { operation, queued_us: now_us, deadline_us, answer };
+                let next = QueuedOperation {
+                    operation,
+                    queued_us: now_us,
+                    deadline_us,
+                    is_sheddable,
+                    answer,
+                };
                 let (_, queued_bytes) = queue.size();
                 let is_backed_up = next.size() >= MIN_PACED_BYTES
                     && queued_bytes >= MIN_BACKLOG_BYTES
@@ -196,19 +200,14 @@ impl Batcher {
             self.wake.notify_one();
         }
         if !refused.is_empty() {
-            refuse(refused, &if closed { self.replica.not_leader() } else { self.overloaded() });
+            refuse(refused, &if closed { self.replica.not_leader() } else { overloaded() });
         }
-    }
-
-    fn overloaded(&self) -> Error {
-        let is_on = self.overload.is_on(self.replica.clock.monotonic_us());
-        Error::overloaded(Limit::WriteQueue, if is_on { OVERLOAD_RETRY_MS } else { RETRY_MS })
     }
 
     /// The error for a call whose deadline has passed before it could start. A valid lease proves a quorum.
     pub(crate) fn late(&self) -> Error {
         if self.replica.lease.is_valid(self.replica.clock.boot()) {
-            return self.overloaded();
+            return overloaded();
         }
         Error::refused(ErrorKind::NoQuorum)
     }
@@ -225,11 +224,13 @@ impl Batcher {
 
     /// Fails the queued operations whose deadline has passed. They will never be proposed.
     fn reject_expired(&self) {
-        self.reject_expiring(self.replica.clock.monotonic_us());
+        self.reject_expiring(0);
     }
 
-    fn reject_expiring(&self, by_us: u64) {
-        let (late, parked) = self.queue.lock().take_expired(by_us);
+    /// Also fails the sheddable operations that have less than `needed_us` left.
+    fn reject_expiring(&self, needed_us: u64) {
+        let now_us = self.replica.clock.monotonic_us();
+        let (late, parked) = self.queue.lock().take_expired(now_us, needed_us);
         refuse_blocked(parked);
         if let Some(queued_us) = late.iter().map(|next| next.queued_us).min() {
             self.note_timeout(queued_us);
@@ -246,13 +247,11 @@ impl Batcher {
 
     /// Dequeues the operations for one log entry, then reads its timestamp, which therefore follows all their arrivals.
     fn take_timed(&self, vote: Vote) -> (Vec<QueuedOperation>, u64) {
-        let now_us = self.replica.clock.monotonic_us();
-        let mut by_us = now_us;
-        if self.overload.is_on(now_us) {
-            // An operation that would time out in flight is wasted work, and leaves its caller in doubt.
-            by_us += self.queue.lock().entries.take_expected_us();
-        }
-        self.reject_expiring(by_us);
+        // An operation that would time out in flight is wasted work, and leaves its caller in doubt.
+        let is_overloaded = self.overload.is_on(self.replica.clock.monotonic_us());
+        let needed_us =
+            if is_overloaded { self.queue.lock().entries.take_expected_us() } else { 0 };
+        self.reject_expiring(needed_us);
         let taken = self.queue.lock().take_entry(self.replica.clock.monotonic_us());
         let group_time_ms = self.group_time(vote);
         (taken, group_time_ms)
@@ -265,6 +264,10 @@ impl Batcher {
             refuse(waiting.into_iter().map(|next| next.answer), &self.replica.not_leader());
         }
     }
+}
+
+fn overloaded() -> Error {
+    Error::overloaded(Limit::WriteQueue, RETRY_MS)
 }
 
 /// Fails operations that cannot wait for a lock any longer.

@@ -159,7 +159,7 @@ impl Serving {
                 }
             }
         };
-        Coordinator::new(self, group, home, deadline, memory)
+        Coordinator::new(self, group, home, context, memory)
             .detach(work)
             .await
             .map_err(|error| Error { may_have_applied: MayHaveApplied::No, ..error })

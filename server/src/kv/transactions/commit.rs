@@ -48,7 +48,9 @@ impl Serving {
         let (home, lease) = (write.token, write.lease);
         self.check_lease(context, home, lease).await?;
         let Routed { group, pending, .. } = self.route(write)?;
-        if let Some(gate) = self.overload_gate() {
+        if let Some(gate) = self.overload_gate()
+            && group.is_leader()
+        {
             gate.check_transaction(context.weight, context.remaining())?;
         }
         let memory = self.transactions.reserve(mutation.plan.bytes, mutation.plan.parts.len())?;
@@ -67,7 +69,7 @@ impl Serving {
             }
             Ok(answer)
         };
-        Coordinator::new(self, group, home, context.deadline, memory).detach(work).await
+        Coordinator::new(self, group, home, context, memory).detach(work).await
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::steps::until;
 use crate::counter::Counted;
 use crate::intents::{Attempt, Part};
+use crate::kv::admit::Context;
 use crate::kv::overload::Weight;
 use crate::operation::{Finish, Op, Prepare, Vote};
 use crate::outcome::Outcome;
@@ -40,6 +41,7 @@ pub(super) struct Coordinator {
     /// The home's group.
     pub(super) group: Arc<Group>,
     pub(super) deadline: Instant,
+    weight: Weight,
     /// The current attempt.
     pub(super) attempt: Attempt,
     /// The votes that the current attempt has yet to act on. Their intents are aborted when it ends.
@@ -57,14 +59,15 @@ impl Coordinator {
         serving: &Arc<Serving>,
         group: Arc<Group>,
         home: Token,
-        deadline: Instant,
+        context: &Context,
         memory: OwnedSemaphorePermit,
     ) -> Self {
         let attempt = Attempt { retries: 0, id: 0, home: home.0 };
         Self {
             serving: Arc::clone(serving),
             group,
-            deadline,
+            deadline: context.deadline,
+            weight: context.weight,
             attempt,
             votes: BTreeMap::new(),
             decides_at: None,
@@ -218,13 +221,7 @@ impl Coordinator {
                 }
                 Ok(_) => result = result.and(Err(locked_key())),
                 Err(error) => {
-                    let mut error = aborted_by(error);
-                    if matches!(error.kind, ErrorKind::DeadlineExceeded { .. })
-                        && let Some(gate) = self.serving.overload_gate()
-                    {
-                        // The participant is probably only busy, and another attempt would add to its load.
-                        error = gate.refuse(Limit::Transactions, Weight::Heavy);
-                    }
+                    let error = self.unless_overloaded(aborted_by(error));
                     if is_timeout(&error) {
                         let group = self.serving.group_of(*token);
                         self.serving.transactions.unavailable.lock().extend(group);
@@ -234,6 +231,16 @@ impl Coordinator {
             }
         }
         result
+    }
+
+    /// Turns the error of a `Prepare` into a refusal if overload explains it. The participant is then only busy, and
+    /// another attempt would add to its load.
+    fn unless_overloaded(&self, error: Error) -> Error {
+        let is_late = is_timeout(&error) && error.kind != ErrorKind::NoQuorum;
+        if error.asks_for_less() || (is_late && self.serving.is_overloaded()) {
+            return self.weight.refusal(Limit::Transactions, &self.serving.env.random);
+        }
+        error
     }
 
     /// Aborts the intents of `votes`. Returns whether all are known to have been held until now.
@@ -266,9 +273,7 @@ impl Coordinator {
         };
         let is_conflict = error.limit() == Some(Limit::LockedKey);
         self.serving.transactions.stats.lock().conflicts += u64::from(is_conflict);
-        // A backup's hold or a long sync can use up a step's time in a queue, on a node that is not overloaded.
-        let was_held = error.limit() == Some(Limit::WriteQueue) && !error.asks_for_less();
-        let is_transient = is_conflict || was_held || is_timeout(error);
+        let is_transient = is_conflict || is_timeout(error);
         let max_us = MIN_BACKOFF_US << self.attempt.retries.min(MAX_BACKOFF_DOUBLINGS);
         let backoff = Duration::from_micros(self.serving.env.random.below(max_us));
         if !is_transient
@@ -284,8 +289,10 @@ impl Coordinator {
     }
 }
 
+/// A backup's hold or a long sync can use up a step's time in the queue of a leader that has a quorum.
 fn is_timeout(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::DeadlineExceeded { .. })
+        || error.limit() == Some(Limit::WriteQueue)
 }
 
 /// The error of an attempt that gives up before its `Decide`. A participant's redirect would mislead the caller.

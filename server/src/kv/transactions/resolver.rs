@@ -110,7 +110,7 @@ impl Serving {
         let (mut due, mut per_group) = (Vec::new(), BTreeMap::new());
         let (mut slow, mut stalled) = (BTreeSet::new(), BTreeMap::new());
         let grace = if self.is_overloaded() { OVERLOAD_GRACE } else { Duration::ZERO };
-        let patience = SLOW_AFTER + self.host.round_trip() * 2 + grace * 2;
+        let patience = SLOW_AFTER + self.host.round_trip() * 2 + grace;
         for (shard, group, feed) in self.led_shards() {
             let mut note = |id, waits_for, leftover: &dyn Fn() -> Leftover| {
                 let known = before.remove(&id);

@@ -36,7 +36,7 @@ pub(super) struct InFlight {
 impl InFlight {
     /// Separates the callers from the operations, which go into the entry.
     pub(super) fn new(taken: Vec<QueuedOperation>, proposed_us: u64) -> (Self, Vec<Operation>) {
-        let separate = |QueuedOperation { operation, queued_us, deadline_us, answer }| {
+        let separate = |QueuedOperation { operation, queued_us, deadline_us, answer, .. }| {
             (Waiter { queued_us, deadline_us, answer: Some(answer) }, operation)
         };
         let (waiters, operations) = taken.into_iter().map(separate).unzip();
@@ -69,7 +69,13 @@ impl InFlight {
         for (operation, next) in operations.into_iter().zip(self.waiters).rev() {
             // Operations without an answer have already timed out.
             if let Waiter { queued_us, deadline_us, answer: Some(answer) } = next {
-                queue.put_back(QueuedOperation { operation, queued_us, deadline_us, answer });
+                queue.put_back(QueuedOperation {
+                    operation,
+                    queued_us,
+                    deadline_us,
+                    is_sheddable: false,
+                    answer,
+                });
             }
         }
     }
@@ -93,7 +99,13 @@ impl InFlight {
                 let Waiter { queued_us, deadline_us, .. } = *next;
                 blocked.push((
                     reply.clone(),
-                    QueuedOperation { operation, queued_us, deadline_us, answer },
+                    QueuedOperation {
+                        operation,
+                        queued_us,
+                        deadline_us,
+                        is_sheddable: false,
+                        answer,
+                    },
                 ));
             }
         }

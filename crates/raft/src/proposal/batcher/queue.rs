@@ -21,6 +21,7 @@ pub(super) struct QueuedOperation {
     /// When the operation arrived and when it times out, on the monotonic clock.
     pub(super) queued_us: u64,
     pub(super) deadline_us: u64,
+    pub(super) is_sheddable: bool,
     pub(super) answer: Answer,
 }
 
@@ -227,12 +228,14 @@ impl Queue {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Removes the operations that are out of time: the waiting ones, and the parked ones.
+    /// Removes the operations that are out of time: the waiting ones, and the parked ones. A sheddable operation that
+    /// waits must have `needed_us` left.
     pub(super) fn take_expired(
         &mut self,
         now_us: u64,
+        needed_us: u64,
     ) -> (Vec<QueuedOperation>, Vec<QueuedOperation>) {
-        if now_us < self.earliest_us {
+        if now_us + needed_us < self.earliest_us {
             return (Vec::new(), Vec::new());
         }
         let mut parked = Vec::new();
@@ -240,8 +243,10 @@ impl Queue {
             parked.extend(operations.extract_if(.., |next| next.parked_until_us() <= now_us));
             !operations.is_empty()
         });
-        let (late, waiting): (Vec<_>, Vec<_>) =
-            self.take_waiting().into_iter().partition(|next| next.deadline_us <= now_us);
+        let is_late = |next: &QueuedOperation| {
+            next.deadline_us <= if next.is_sheddable { now_us + needed_us } else { now_us }
+        };
+        let (late, waiting): (Vec<_>, Vec<_>) = self.take_waiting().into_iter().partition(is_late);
         for next in waiting {
             self.push(next);
         }
@@ -262,6 +267,7 @@ mod tests {
                 operation,
                 queued_us: 0,
                 deadline_us: u64::MAX,
+                is_sheddable: false,
                 answer: Answer::to_caller().0,
             }
         };
@@ -278,7 +284,7 @@ mod tests {
         busy.pop();
         drop(busy);
         assert_eq!(queue_budget.taken.load(Ordering::Relaxed), 3 * size);
-        other.take_expired(u64::MAX);
+        other.take_expired(u64::MAX, 0);
         assert_eq!(queue_budget.taken.load(Ordering::Relaxed), 0);
     }
 }

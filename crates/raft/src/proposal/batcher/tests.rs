@@ -35,6 +35,7 @@ fn queued(body: &'static str) -> QueuedOperation {
         operation,
         queued_us: 0,
         deadline_us: u64::MAX,
+        is_sheddable: false,
         answer: Answer::to_caller().0,
     }
 }
@@ -99,6 +100,19 @@ async fn parked_operation_fails_as_not_applied_before_its_deadline() {
 }
 
 #[test]
+fn only_sheddable_operations_expire_early() {
+    let mut queue = Queue::new(Arc::new(QueueBudget::new(usize::MAX)));
+    for (body, is_sheddable, deadline_us) in
+        [("finish", false, 200), ("put", true, 200), ("later", true, 400)]
+    {
+        queue.push(QueuedOperation { is_sheddable, deadline_us, ..queued(body) });
+    }
+    let (late, _) = queue.take_expired(100, 200);
+    let late: Vec<Bytes> = late.into_iter().map(|next| next.operation.body).collect();
+    assert_eq!(late, ["put"]);
+}
+
+#[test]
 fn parked_operations_leave_room_in_every_group_and_return_their_budget() {
     let size = queued("x").size();
     for max_bytes in [1_000 * size, usize::MAX] {
@@ -110,7 +124,7 @@ fn parked_operations_leave_room_in_every_group_and_return_their_budget() {
             queue.push(queued("x"));
             assert!(!queue.is_full(100 * size));
         }
-        queues[0].take_expired(u64::MAX);
+        queues[0].take_expired(u64::MAX, 0);
         queues[1].release(|_, _| false);
         drop(queues);
         assert_eq!(budget.left(), max_bytes);
