@@ -3,6 +3,7 @@
 mod replacement;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_ring::LeaderZones;
@@ -20,6 +21,8 @@ use crate::{manager_zones, space};
 const MIN_UPTIME_MS: u64 = 60_000;
 /// The most shards that a node may lead, as a percentage of those whose preferred leader it is.
 const MAX_LEADERS_PERCENT: usize = 150;
+/// Overload excuses a leader without a lease or a reply for this long.
+const OVERLOAD_GRACE: Duration = Duration::from_secs(10);
 
 const ADOPT: &str = "Too many replicas of the manager are corrupt. If this lasts for over a minute, run \
     `annulus init --adopt --force` to create a new one.";
@@ -102,7 +105,7 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
         let finding = Finding::new("no-leader", None, problem, action).critical_if(true);
         // Every leadership transfer, split and merge leaves a group without a lease for a moment.
         let can_be_brief = cluster.lost_majority().is_none();
-        let was_led = |id: &u64| was_led_recently(sample, *id) && !cluster.awaits_child(*id);
+        let was_led = |id: &u64| was_led_within(sample, *id, GRACE) && !cluster.awaits_child(*id);
         let is_new = can_be_brief && !is_corrupt && groups.iter().all(was_led);
         let finding = finding.brief_if(can_be_brief).in_groups(groups);
         Finding { verdict: Verdict::Unavailable, is_new, ..finding }
@@ -127,19 +130,20 @@ fn with_caution(cluster: &Cluster<'_>, action: &str) -> String {
 
 /// A staleness bound proves that the group had a leader that long ago. A busy leader loses and renews its lease all the
 /// time, so every sample may happen to miss it.
-fn was_led_recently(sample: &Sample, group: u64) -> bool {
+fn was_led_within(sample: &Sample, group: u64, period: Duration) -> bool {
     let replicas = sample.all_measured().flat_map(|(_, node)| &node.replicas);
     let mut bounds_us = replicas.filter(|it| it.group == group).filter_map(|it| it.staleness_us);
-    bounds_us.any(|us| u128::from(us) < GRACE.as_micros())
+    bounds_us.any(|us| u128::from(us) < period.as_micros())
 }
 
 /// An overloaded leader renews its lease late and replies late, so a few samples can all miss the lease or the reply.
 pub fn doubt_unseen_leaders(sample: &Sample, cluster: &Cluster<'_>, findings: &mut [Finding]) {
     let may_be_led = |group: &u64| {
-        let is_led = cluster.has_intact_leader(*group)
-            || cluster.has_unseen_leader(*group)
-            || was_led_recently(sample, *group);
-        is_led && !cluster.mostly_corrupt_groups().contains(group)
+        let has_leader = cluster.has_intact_leader(*group) || cluster.has_unseen_leader(*group);
+        let grace = if has_leader { OVERLOAD_GRACE } else { GRACE };
+        was_led_within(sample, *group, grace)
+            && !cluster.awaits_child(*group)
+            && !cluster.mostly_corrupt_groups().contains(group)
     };
     for finding in findings.iter_mut().filter(|finding| finding.can_be_brief) {
         finding.is_new |= match finding.check {

@@ -66,7 +66,7 @@ pub fn busy_and_failing(evidence: &Evidence) -> Vec<Finding> {
 mod tests {
     use super::*;
     use crate::tests::{evidence, summary};
-    use crate::{Verdict, diagnose};
+    use crate::{Sample, Verdict, diagnose};
 
     /// Node 2 gets 1,000 requests a second. Of those, `faults` fail, which includes the `overloaded` ones.
     fn failing(faults: u64, overloaded: u64) -> Evidence {
@@ -80,6 +80,13 @@ mod tests {
                 ..Default::default()
             });
         })
+    }
+
+    /// Lets the last node report that group 1 had a leader `seconds` ago.
+    fn led_ago(sample: &mut Sample, seconds: u64) {
+        let staleness_us = Some(seconds * 1_000_000);
+        let lag = v1::ReplicaLag { group: 1, staleness_us, ..Default::default() };
+        sample.diagnostics.nodes.last_mut().unwrap().replicas.push(lag);
     }
 
     #[test]
@@ -97,6 +104,7 @@ mod tests {
             for sample in &mut evidence.samples {
                 sample.status.nodes.remove(0);
                 sample.diagnostics.nodes.remove(0);
+                led_ago(sample, 2);
                 for node in &mut sample.status.nodes {
                     node.replicas[0].leader = followed;
                     node.peers = sample.diagnostics.nodes[0].peers.clone();
@@ -110,12 +118,39 @@ mod tests {
     }
 
     #[test]
-    fn leases_that_lapse_under_overload_are_no_missing_leaders() {
+    fn overload_excuses_a_lapsed_lease_for_ten_seconds() {
+        for (seconds, expected) in [(9, "overloaded 2"), (10, "no-leader, overloaded 2")] {
+            let mut evidence = failing(500, 500);
+            for sample in &mut evidence.samples {
+                sample.status.nodes[0].replicas[0].gate_open = false;
+                led_ago(sample, seconds);
+            }
+            assert_eq!(summary(&evidence), expected, "after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn overload_does_not_excuse_a_stuck_merge() {
         let mut evidence = failing(500, 500);
         for sample in &mut evidence.samples {
-            sample.status.nodes[0].replicas[0].gate_open = false;
+            sample.status.nodes[0].replicas[0].is_sealed = true;
+            led_ago(sample, 0);
         }
-        assert_eq!(summary(&evidence), "overloaded 2");
+        assert_eq!(diagnose(&evidence).unwrap().verdict, Verdict::Unavailable);
+    }
+
+    #[test]
+    fn busy_and_failing_node_is_reported_once_whichever_sample_it_misses() {
+        for missed in 0..4 {
+            let mut evidence = failing(500, 0);
+            for sample in &mut evidence.samples {
+                let node = &mut sample.diagnostics.nodes[1];
+                node.cpu_us = node.uptime_ms * 2_000;
+            }
+            evidence.samples[missed].diagnostics.nodes.remove(1);
+            let summary = summary(&evidence);
+            assert_eq!(summary.matches("busy-node 2").count(), 1, "sample {missed}: {summary}");
+        }
     }
 
     #[test]

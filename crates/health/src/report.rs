@@ -49,10 +49,13 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
         findings.extend(backup_log.finding());
     }
     let first = evidence.rate_start();
-    findings.extend(match first {
-        Some(first) => capacity::check(first, last),
-        None => overload::busy_and_failing(evidence),
-    });
+    findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
+    // These nodes may have missed the first or the last sample.
+    for busy in overload::busy_and_failing(evidence) {
+        if !findings.iter().any(|other| other.check == busy.check && other.node == busy.node) {
+            findings.push(busy);
+        }
+    }
     for overloaded in overload::check(evidence) {
         findings.retain(|other| other.check != "failing-requests" || other.node != overloaded.node);
         findings.push(overloaded);
