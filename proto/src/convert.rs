@@ -30,7 +30,9 @@ use annulus_types::{
 };
 use bytes::Bytes;
 
-pub use error::{MAX_DETAIL_BYTES, error_of, standard_status_of, standard_status_with, status_of};
+pub use error::{
+    MAX_DETAIL_BYTES, allow_retry, error_of, standard_status_of, standard_status_with, status_of,
+};
 pub use items::{Item, Items};
 #[doc(hidden)]
 pub use op::AnyOpId;

@@ -209,6 +209,8 @@ const DETAIL_TYPE: &str = "type.googleapis.com/annulus.v1.ErrorDetail";
 
 /// The trailer whose delay replaces the backoff of a gRPC library's retry policy.
 const RETRY_PUSHBACK: &str = "grpc-retry-pushback-ms";
+/// A negative delay forbids the retry.
+const NO_RETRY: i32 = -1;
 
 /// Encodes `error` for third-party clients. Their gRPC libraries accept only a `google.rpc.Status` in the details.
 #[must_use]
@@ -231,10 +233,29 @@ pub fn standard_status_with(error: &Error, message: String) -> Status {
     let status =
         tonic_types::Status { code: code.into(), message: message.clone(), details: vec![detail] };
     let mut status = Status::with_details(code, message, status.encode_to_vec().into());
+    if error.may_have_applied == MayHaveApplied::No {
+        set_retry_delay(&mut status, &error);
+    } else {
+        // A retry policy sees only the code, which is the same as that of a refusal.
+        status.metadata_mut().insert(RETRY_PUSHBACK, NO_RETRY.into());
+    }
+    status
+}
+
+/// Lets a retry policy repeat a call whatever its outcome, which is safe if the call has a request id.
+#[must_use]
+pub fn allow_retry(mut status: Status) -> Status {
+    if status.metadata_mut().remove(RETRY_PUSHBACK).is_some() {
+        let error = error_of(&status);
+        set_retry_delay(&mut status, &error);
+    }
+    status
+}
+
+fn set_retry_delay(status: &mut Status, error: &Error) {
     if error.kind == ErrorKind::Overloaded && error.retry_after_ms > 0 {
         status.metadata_mut().insert(RETRY_PUSHBACK, error.retry_after_ms.into());
     }
-    status
 }
 
 /// Encodes `error` for the Annulus client library and for other nodes.

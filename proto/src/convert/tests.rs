@@ -189,6 +189,22 @@ fn refusal_tells_a_stock_retry_policy_how_long_to_wait() {
 }
 
 #[test]
+fn stock_retry_policy_repeats_a_call_that_may_have_applied_only_if_that_is_allowed() {
+    let refusal = Error::overloaded(annulus_types::Limit::WriteQueue, 2_002);
+    for may_have_applied in [MayHaveApplied::Unknown, MayHaveApplied::Yes] {
+        for (error, delay) in
+            [(refusal.clone(), Some("2002")), (Error::refused(ErrorKind::DiskFull), None)]
+        {
+            let status = standard_status_of(&Error { may_have_applied, ..error });
+            assert_eq!(status.metadata().get("grpc-retry-pushback-ms").unwrap(), "-1");
+            let status = crate::convert::allow_retry(status);
+            let pushback = status.metadata().get("grpc-retry-pushback-ms");
+            assert_eq!(pushback.map(|value| value.to_str().unwrap()), delay);
+        }
+    }
+}
+
+#[test]
 fn errors_map_to_at_most_nine_grpc_codes() {
     let codes: BTreeSet<i32> = every_error_kind()
         .into_iter()

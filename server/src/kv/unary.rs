@@ -7,7 +7,8 @@ use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::multi::{Item, Items};
 use annulus_proto::convert::{
-    Header, TraceContext, range_of, standard_status_of, standard_status_with, status_of,
+    Header, TraceContext, allow_retry, range_of, standard_status_of, standard_status_with,
+    status_of,
 };
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -111,14 +112,13 @@ impl KvService {
         // Only the result of a read counts against the memory budget, so a mutation is never rerun for lack of memory.
         let mut result = charge.run(rpc.deadline, attempt).await.flatten();
         // A proxy may have sent earlier attempts without telling the caller.
-        if !rpc.has_routes
-            && !is_single_attempt
-            && op_of(&call).is_some_and(|op| op.request_id().is_some())
-        {
+        let has_request_id = op_of(&call).is_some_and(|op| op.request_id().is_some());
+        if !rpc.has_routes && !is_single_attempt && has_request_id {
             result = result.map_err(across_attempts);
         }
         rpc.failed_token = result.is_err().then(|| call.token());
-        self.finish(&rpc, result, charge)
+        let response = self.finish(&rpc, result, charge);
+        if has_request_id { response.map_err(allow_retry) } else { response }
     }
 
     pub(super) async fn serve_multi_get(
