@@ -361,14 +361,32 @@ tests:
         values: 0+600x15
       - series: annulus_request_errors_total{job="annulus", instance="a", kind="Overloaded"}
         values: 0+240x15
-      - series: annulus_auth_refusals_total{job="annulus", instance="a", reason="rate_limited"}
-        values: 0+120x15
-      - series: annulus_txn_waits_total{job="annulus", instance="a"}
-        values: 0+120x15
+      - series: annulus_overload_refusals_total{job="annulus", instance="a"}
+        values: 0+24x15
     alert_rule_test:
       - { alertname: AnnulusOverloaded, eval_time: 15m, exp_alerts: [] }
 
-  - name: a node sheds load
+  - name: a node sheds load while other calls wait for locked keys
+    interval: 1m
+    input_series:
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 0+600x15
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="Overloaded"}
+        values: 0+240x15
+      - series: annulus_overload_refusals_total{job="annulus", instance="a"}
+        values: 0+120x15
+      - series: annulus_txn_waits_total{job="annulus", instance="a"}
+        values: 0+300x15
+    alert_rule_test:
+      - alertname: AnnulusOverloaded
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, instance: a }
+            exp_annotations:
+              summary: a rejects 20% of its requests as overloaded.
+              runbook: docs/operations/alerts.md#annulusoverloaded
+
+  - name: a node of an older release sheds load
     interval: 1m
     input_series:
       - series: annulus_requests_total{job="annulus", instance="a"}

@@ -260,15 +260,13 @@ groups:
           summary: "A transaction on {{ $labels.instance }} has kept keys locked for {{ $value | humanizeDuration }}."
           runbook: docs/operations/alerts.md#annulustransactionstuck
 
-      # Rate limits and locked keys cause the same kind of error, so the calls that have met one are subtracted.
+      # Nodes before 0.1.8 lack the first counter. Their errors include rate limits and locked keys.
       - alert: AnnulusOverloaded
         expr: |
-          sum by (cluster, namespace, job, instance) (
-            rate(annulus_request_errors_total{kind="Overloaded"}[2m])
-            or -rate(annulus_auth_refusals_total{reason="rate_limited"}[2m])
-            or -rate(annulus_txn_waits_total[2m])
+          (
+            sum by (cluster, namespace, job, instance) (rate(annulus_overload_refusals_total[2m]))
+            or sum by (cluster, namespace, job, instance) (rate(annulus_request_errors_total{kind="Overloaded"}[2m]))
           ) / sum by (cluster, namespace, job, instance) (rate(annulus_requests_total[2m])) > 0.05
-          unless on (cluster, namespace, job) ALERTS{alertname="AnnulusTransactionStuck", alertstate="firing"}
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -23,6 +23,8 @@ pub(super) struct RequestMetrics {
     requests: IntCounterVec,
     errors: IntCounterVec,
     durations: HistogramVec,
+    /// The sum of the `overloads` of all series.
+    overloads: IntCounter,
     /// Caches the time series of each call and read mode, so that a request does not have to hash its labels.
     series: Vec<OnceLock<Series>>,
 }
@@ -33,11 +35,20 @@ struct Series {
     errors: AtomicU64,
     faults: AtomicU64,
     forwarded: AtomicU64,
-    /// The errors for which [`is_overload`] holds, and those of them that another node has sent.
+    /// The errors for which [`is_overload`] holds, without those that another node has sent.
     overloads: AtomicU64,
+    /// The refusals of other nodes whose requests have not finished here yet.
     forwarded_overloads: AtomicU64,
     /// Cached because this error is most frequent when the node has the least time.
     overloaded: OnceLock<IntCounter>,
+}
+
+impl Series {
+    /// Matches a finished refusal with a forwarded one. Subtracting two totals would let the counter fall for a moment.
+    fn take_forwarded_overload(&self) -> bool {
+        let take = |pending: u64| pending.checked_sub(1);
+        self.forwarded_overloads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+    }
 }
 
 /// A request that is being timed.
@@ -122,11 +133,16 @@ impl RequestMetrics {
                 durations.buckets(LATENCY_BUCKETS.into()),
                 &["operation", "mode"],
             )?,
+            overloads: IntCounter::new(
+                "annulus_overload_refusals_total",
+                "Key-value requests that this node refused because it had too much work.",
+            )?,
             series: (0..CALLS.len() * MODES.len()).map(|_| OnceLock::new()).collect(),
         };
         registry.register(Box::new(metrics.requests.clone()))?;
         registry.register(Box::new(metrics.errors.clone()))?;
         registry.register(Box::new(metrics.durations.clone()))?;
+        registry.register(Box::new(metrics.overloads.clone()))?;
         Ok(metrics)
     }
 
@@ -146,7 +162,10 @@ impl RequestMetrics {
             }
             series.errors.fetch_add(1, Ordering::Relaxed);
             series.faults.fetch_add(is_fault(error).into(), Ordering::Relaxed);
-            series.overloads.fetch_add(is_overload(error).into(), Ordering::Relaxed);
+            if is_overload(error) && !series.take_forwarded_overload() {
+                series.overloads.fetch_add(1, Ordering::Relaxed);
+                self.overloads.inc();
+            }
         }
     }
 
@@ -172,6 +191,7 @@ impl RequestMetrics {
         series.errors.fetch_add(count, Ordering::Relaxed);
         series.faults.fetch_add(count, Ordering::Relaxed);
         series.overloads.fetch_add(count, Ordering::Relaxed);
+        self.overloads.inc_by(count);
     }
 
     /// Sums the series of either the writes or the reads.
@@ -189,9 +209,7 @@ impl RequestMetrics {
             totals.errors += series.errors.load(Ordering::Relaxed);
             totals.faults += series.faults.load(Ordering::Relaxed);
             totals.forwarded += series.forwarded.load(Ordering::Relaxed);
-            let forwarded_overloads = series.forwarded_overloads.load(Ordering::Relaxed);
-            totals.overloaded +=
-                series.overloads.load(Ordering::Relaxed).saturating_sub(forwarded_overloads);
+            totals.overloaded += series.overloads.load(Ordering::Relaxed);
             totals.finished += histogram.get_sample_count();
             totals.latency_sum_us += (histogram.get_sample_sum() * 1e6) as u64;
             for (total, bucket) in totals.latency.iter_mut().zip(histogram.get_bucket()) {
@@ -212,5 +230,32 @@ impl RequestMetrics {
             forwarded_overloads: AtomicU64::new(0),
             overloaded: OnceLock::new(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_own_refusals_for_too_much_work_count_as_overload() {
+        let metrics = RequestMetrics::register(&Registry::new()).unwrap();
+        let write = CALLS.iter().find(|spec| spec.effect.uses_log()).unwrap();
+        let timer = Timer::new(write, None, Instant::now());
+        let finish = |error: &Error| metrics.finish(&timer, Some(error), Duration::ZERO);
+        let refusal = Error::overloaded(Limit::WriteQueue, 20);
+        finish(&refusal);
+        metrics.shed(&timer, 2);
+        assert_eq!(metrics.overloads.get(), 3);
+
+        finish(&Error::refused(ErrorKind::Overloaded));
+        metrics.forwarded(&timer, Some(&refusal));
+        assert_eq!(metrics.totals(true).overloaded, 3, "a counter must not fall");
+        finish(&refusal);
+        assert_eq!(metrics.overloads.get(), 3);
+
+        finish(&refusal);
+        assert_eq!(metrics.overloads.get(), 4);
+        assert_eq!(metrics.totals(true).overloaded, 4);
     }
 }
