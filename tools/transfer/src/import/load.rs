@@ -195,8 +195,10 @@ impl<S: Store> Loader<'_, S> {
             } else {
                 let mut ended = vec![done];
                 ended.extend(puts.by_ref().collect::<Vec<_>>().await);
+                let mut errors = ended.iter().filter_map(|attempt| attempt.result.as_ref().err());
+                let was_overloaded = errors.any(|error| error.kind == ErrorKind::Overloaded);
                 self.repeat_overloaded(&mut ended).await;
-                self.finish_one_by_one(ended, resumed, progress).await?;
+                self.finish_one_by_one(ended, was_overloaded, resumed, progress).await?;
                 keys_in_flight.clear();
                 (bytes_in_flight, window) = (0, MIN_WINDOW_BYTES);
             }
@@ -240,6 +242,7 @@ impl<S: Store> Loader<'_, S> {
     async fn finish_one_by_one(
         &self,
         ended: Vec<Attempt>,
+        mut was_overloaded: bool,
         resumed: u64,
         progress: &watch::Sender<Progress>,
     ) -> Result<(), Error> {
@@ -250,7 +253,9 @@ impl<S: Store> Loader<'_, S> {
         let ended_at = Instant::now();
         for attempt in ended {
             let result = match &attempt.result {
-                Err(error) => self.repeat(&attempt.record, error.clone(), ended_at).await,
+                Err(error) => {
+                    self.repeat(&attempt.record, error.clone(), ended_at, &mut was_overloaded).await
+                }
                 Ok(stored) => Ok(stored.is_some()),
             };
             match result {
@@ -272,24 +277,24 @@ impl<S: Store> Loader<'_, S> {
     }
 
     /// Tries a put again that failed with `error` at `failed_at`. Other clients may compete for the same limit, so an
-    /// overload gets more than one try, and so do the timeouts that follow it.
+    /// overload gets more than one try, and so do the timeouts that follow it. `was_overloaded` covers the whole window.
     async fn repeat(
         &self,
         record: &Record,
         mut error: Error,
         mut failed_at: Instant,
+        was_overloaded: &mut bool,
     ) -> Result<bool, Error> {
         let started = Instant::now();
-        let mut was_overloaded = false;
         let mut may_wait = |error: &Error| {
-            was_overloaded |= error.kind == ErrorKind::Overloaded;
+            *was_overloaded |= error.kind == ErrorKind::Overloaded;
             let is_load = matches!(
                 error.kind,
                 ErrorKind::Overloaded
                     | ErrorKind::DeadlineExceeded { .. }
                     | ErrorKind::OutcomeUnknown
             );
-            was_overloaded && is_load && started.elapsed() < OVERLOAD_PATIENCE.max(self.timeout)
+            *was_overloaded && is_load && started.elapsed() < OVERLOAD_PATIENCE.max(self.timeout)
         };
         let mut is_first = true;
         loop {

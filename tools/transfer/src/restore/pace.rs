@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backup::reader::Reader;
 use crate::backup::record::{Contents, Record};
-use crate::errors::{is_unavailable, retry_after};
+use crate::errors::{is_unavailable, nothing_applied, retry_after};
 use crate::mirror::is_local;
 
 const MIN_CALLS_IN_FLIGHT: usize = 16;
@@ -71,9 +71,21 @@ where
         async move {
             let Some(error) = writing.await.err() else { return Ok(()) };
             let Some(op) = error.op else { return Err(error) };
-            let report = Box::pin(client.op_status(op).into_future()).await;
+            let report = Box::pin(look_up(limit, || client.op_status(op).into_future())).await;
             resolve(error, report.ok().map(|report| report.state))
         }
+    })
+    .await
+}
+
+/// Like [`retry`], for the lookup of an outcome. It is safe to repeat even if its own reply was lost.
+async fn look_up<T, F>(limit: Duration, mut call: impl FnMut() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    retry(limit, |_| {
+        let asking = call();
+        async move { asking.await.map_err(nothing_applied) }
     })
     .await
 }
@@ -191,6 +203,14 @@ mod tests {
         let call = |_| std::future::ready(errors.pop().map_or(Ok(()), Err));
         retry(Duration::from_secs(5), call).await.unwrap();
         assert_eq!(started.elapsed().as_secs(), 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_lookup_of_an_outcome_is_repeated() {
+        let mut errors =
+            vec![Error::unknown(ErrorKind::OutcomeUnknown), Error::refused(ErrorKind::Overloaded)];
+        let call = || std::future::ready(errors.pop().map_or(Ok(OpState::Applied), Err));
+        assert_eq!(look_up(Duration::from_secs(5), call).await, Ok(OpState::Applied));
     }
 
     #[test]

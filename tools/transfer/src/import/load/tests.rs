@@ -155,7 +155,7 @@ async fn overload_is_waited_out_for_the_whole_timeout() {
         Overloaded(Error { retry_after_ms: 1_000, ..Error::refused(ErrorKind::Overloaded) });
     let loader = Loader { store: &store, if_absent: false, timeout: OVERLOAD_PATIENCE * 2 };
     let started = Instant::now();
-    loader.repeat(&records(1)[0], store.0.clone(), started).await.unwrap_err();
+    loader.repeat(&records(1)[0], store.0.clone(), started, &mut false).await.unwrap_err();
     assert!(started.elapsed() >= loader.timeout);
 }
 
@@ -207,7 +207,21 @@ async fn timeouts_are_waited_out_only_after_a_refusal() {
     for (first, succeeds) in [(overloaded(), true), (late.clone(), false)] {
         let store = Busy { errors: RefCell::new(vec![late.clone(); 3].into()), ..Busy::default() };
         let loader = Loader { store: &store, if_absent: false, timeout: OVERLOAD_PATIENCE };
-        let result = loader.repeat(&records(1)[0], first.clone(), Instant::now()).await;
+        let result = loader.repeat(&records(1)[0], first.clone(), Instant::now(), &mut false).await;
         assert_eq!(result.is_ok(), succeeds, "after {first}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_in_a_window_excuses_the_timeouts_of_its_repeats() {
+    let late = Error::refused(ErrorKind::DeadlineExceeded { stage: String::new() });
+    let errors = [overloaded(), late.clone(), late.clone(), late];
+    let store = Busy { errors: RefCell::new(errors.into()), ..Busy::default() };
+    let (sender, batches) = mpsc::channel(1);
+    sender.try_send(vec![(0, records(1).remove(0))]).unwrap();
+    drop(sender);
+    let (progress, watched) = watch::channel(Progress::default());
+    let loader = Loader { store: &store, if_absent: false, timeout: OVERLOAD_PATIENCE };
+    loader.put_all(batches, &progress).await.unwrap();
+    assert_eq!(watched.borrow().created, 1);
 }
