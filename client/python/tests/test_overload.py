@@ -99,3 +99,33 @@ def test_keep_alives_have_their_own_connection_and_a_short_backoff(proxy: Proxy,
         wait_until(lambda: len(refused_at) > 3)
         assert refused_at[3] - refused_at[0] < 2 and not lease.lost
     assert proxy.peers["KeepAlive"] != proxy.peers["Put"]
+
+
+def test_the_keep_alive_after_a_slow_grant_avoids_the_connection_for_calls(proxy: Proxy, proxied: Client) -> None:
+    peers: list[str] = []
+
+    def note_peer(forward: Forward) -> bytes:
+        peers.append(proxy.peers["KeepAlive"])
+        return forward()
+
+    proxy.rules = {"GrantLease": first(refuse(1_100)), "KeepAlive": note_peer}
+    with proxied.lease(ttl=3):
+        assert peers[0] != proxy.peers["GrantLease"]
+
+
+def test_a_refused_waiter_does_not_blame_the_network(proxy: Proxy, caplog: pytest.LogCaptureFixture) -> None:
+    proxy.rules["Cas"] = refuse(1_000 * PATIENCE)
+
+    async def main() -> None:
+        async with annulus.aio.connect(proxy.endpoint, forwarding=True, timeout=PATIENCE) as client:
+
+            async def acquire() -> None:
+                await client.lock("overload/waiter")
+
+            waiter = asyncio.create_task(acquire())
+            await asyncio.to_thread(wait_until, lambda: "keeps trying" in caplog.text)
+            waiter.cancel()
+            await asyncio.wait([waiter])
+
+    asyncio.run(main())
+    assert "is refused by the cluster" in caplog.text

@@ -266,7 +266,8 @@ class Cluster:
         """Reports a wait that has no deadline and makes no progress. All such waits share one warning a minute."""
         if now() >= self._warn_at:
             self._warn_at = now() + _WARNING_INTERVAL_S
-            logging.getLogger("annulus").warning("%s cannot reach the cluster, and keeps trying: %s", waiter, cause)
+            problem = "is refused by the cluster" if isinstance(cause, Overloaded) else "cannot reach the cluster"
+            logging.getLogger("annulus").warning("%s %s, and keeps trying: %s", waiter, problem, cause)
 
     async def route(
         self, token: int, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False

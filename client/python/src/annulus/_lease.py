@@ -151,7 +151,9 @@ class Lease:
         # A call that had to wait for an election proves too little.
         if now() - sent > ttl / 3:
             sent = now()
-            reply = await lease_call(cluster, "KeepAlive", pb.KeepAliveRequest(lease=reply.lease))
+            retry = cluster.retry(None)
+            retry.use = Use.RENEWALS
+            reply = await cluster.call("Kv/KeepAlive", pb.KeepAliveRequest(lease=reply.lease), pb.LeaseReply, retry)
         if not reply.alive:
             raise LeaseEnded("the lease expired before it could be renewed; use a longer ttl")
         cluster.check_not_closing()
