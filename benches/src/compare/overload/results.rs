@@ -77,7 +77,7 @@ pub struct Step {
     pub multiple: f64,
     /// The share of the capacity that was served in the steady period.
     pub share: f64,
-    /// The losses in both periods. `None` for etcd, which gets no lock.
+    /// The losses in both periods, and one more if the step starts without the lock. `None` for etcd, which gets no lock.
     pub lost_locks: Option<u64>,
     pub settling: Period,
     pub steady: Period,

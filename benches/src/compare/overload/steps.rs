@@ -7,7 +7,7 @@
 //! the others still are, and the run fails at the end.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_client::Client;
@@ -103,7 +103,7 @@ async fn annulus_case(env: &Env, args: &Overload, nodes: u16, call: Call) -> Res
     bench.tasks.spawn("bench lock", OnEnd::Ignore, async move {
         loop {
             held.lost().await;
-            lost_locks.fetch_add(1, Ordering::Relaxed);
+            lost_locks.lose();
             drop(held);
             held = loop {
                 match lock.clone().await {
@@ -111,6 +111,7 @@ async fn annulus_case(env: &Env, args: &Overload, nodes: u16, call: Call) -> Res
                     Err(_) => sleep(Duration::from_secs(1)).await,
                 }
             };
+            lost_locks.regain();
         }
     });
     // The bench is dropped first, so that its calls end before the nodes do.
@@ -151,6 +152,28 @@ async fn refusal(env: &Env, args: &Overload) -> Result<Refusal> {
     Refusal::estimate(closed_loop, flood).context("the nodes refused fewer puts than they applied")
 }
 
+/// Counts the losses of the lock in a step. A loss counts again in each step that starts without the lock.
+#[derive(Default)]
+struct LostLocks {
+    count: AtomicU64,
+    is_lost: AtomicBool,
+}
+
+impl LostLocks {
+    fn lose(&self) {
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.is_lost.store(true, Ordering::Relaxed);
+    }
+
+    fn regain(&self) {
+        self.is_lost.store(false, Ordering::Relaxed);
+    }
+
+    fn end_step(&self) -> u64 {
+        self.count.swap(self.is_lost.load(Ordering::Relaxed).into(), Ordering::Relaxed)
+    }
+}
+
 /// The clients of one cluster.
 struct Bench<'a> {
     env: &'a Env,
@@ -159,7 +182,7 @@ struct Bench<'a> {
     busy: Arc<Caller>,
     /// The puts and the transactions of the light client.
     light: [Arc<Caller>; 2],
-    lost_locks: Arc<AtomicU64>,
+    lost_locks: Arc<LostLocks>,
     processes: Vec<u32>,
     /// The HTTP addresses of the nodes. There are none for etcd.
     pages: Vec<String>,
@@ -221,7 +244,7 @@ impl<'a> Bench<'a> {
                 periods = Box::pin(periods) => periods?,
                 () = self.busy.offer(&self.tasks, capacity * multiple) => unreachable!("an offer does not end"),
             };
-            let lost_locks = self.lost_locks.swap(0, Ordering::Relaxed);
+            let lost_locks = self.lost_locks.end_step();
             let lost_locks = (system == System::Annulus).then_some(lost_locks);
             let share = steady.served() / capacity;
             eprintln!(
@@ -296,5 +319,21 @@ impl<'a> Bench<'a> {
             counters: after.zip(before).map(|(after, before)| after.since(before)),
             cpu: cpu_after.since(&cpu_before, self.options.cpu_percent),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_lock_counts_in_every_step_until_it_is_regained() {
+        let locks = LostLocks::default();
+        locks.lose();
+        assert_eq!(locks.end_step(), 1);
+        assert_eq!(locks.end_step(), 1, "the lock is still lost");
+        locks.regain();
+        assert_eq!(locks.end_step(), 1, "the step started without the lock");
+        assert_eq!(locks.end_step(), 0);
     }
 }
