@@ -19,6 +19,7 @@
 //! - Apply waits for the views to open, never for rows to be read. A node hashes at most two groups at once; further
 //!   digests are skipped and recorded as busy.
 //! - Digest entries that are replayed at startup are skipped.
+//! - A digest describes the replica's present copy, so installing a snapshot discards all earlier ones.
 //!
 //! # Failure
 //!
@@ -106,10 +107,15 @@ struct DigestQueue {
     is_enabled: bool,
     waiting: VecDeque<Job>,
     outcomes: VecDeque<(EntryId, Outcome)>,
+    /// The digests of earlier entries describe a copy that a snapshot has replaced.
+    first_index: u64,
 }
 
 impl DigestQueue {
     fn note(&mut self, at: EntryId, outcome: Outcome) {
+        if at.index < self.first_index {
+            return;
+        }
         self.outcomes.retain(|(known, _)| *known != at);
         self.outcomes.push_back((at, outcome));
         if self.outcomes.len() > MAX_OUTCOMES {
@@ -157,6 +163,16 @@ impl Digests {
             Ok(parts) => self.queue(Job { at, parts, _permit: permit }),
             Err(error) => self.note(at, Outcome::Unreadable(error.to_string())),
         }
+    }
+
+    /// Discards all digests, including the one being computed, because a snapshot up to `index` replaces the state.
+    pub(crate) fn discard_through(&self, index: u64) {
+        let mut queue = self.queue.lock();
+        queue.first_index = index + 1;
+        queue.outcomes.clear();
+        queue.waiting.clear();
+        drop(queue);
+        self.changes.send_modify(|count| *count += 1);
     }
 
     fn note(&self, at: EntryId, outcome: Outcome) {
@@ -304,5 +320,23 @@ impl Read for Rows<'_> {
         let bytes = self.buffer.len().min(out.len());
         self.buffer.copy_to_slice(&mut out[..bytes]);
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn digest_that_was_running_when_a_snapshot_was_installed_is_discarded() {
+        let at = |index| EntryId { index, ..EntryId::default() };
+        let ready = Outcome::Ready(Arc::new(Digest { whole: 1, files: Vec::new() }));
+        let digests = Digests::new();
+        digests.note(at(5), Outcome::Pending);
+        digests.discard_through(9);
+        digests.note(at(5), ready.clone());
+        assert_eq!(digests.find(at(5)), None);
+        digests.note(at(10), ready.clone());
+        assert_eq!(digests.find(at(10)), Some(ready));
     }
 }

@@ -37,6 +37,7 @@ impl StateMachine {
         }
 
         self.children.add_skipped(&manifest.state.splits, replica).map_err(io::Error::other)?;
+        self.replica.digests.discard_through(last.index);
         let mut state = manifest.state.clone();
         state.caught_up |= self.state.caught_up || self.replica.progress.catches_up_at(last.index);
         // openraft purges the log up to this entry as soon as this function returns.

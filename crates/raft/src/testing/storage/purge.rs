@@ -106,6 +106,23 @@ async fn follower_that_waits_for_a_snapshot_does_not_block_log_purging() {
     until("the log is purged again", || log_bytes(&cluster, leader) <= MAX_LOG_BYTES).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn installed_snapshot_discards_the_digests_of_the_replaced_copy() {
+    let (cluster, leader) = Box::pin(with_budgets(96, BUDGET, Weakened::default())).await;
+    let away = leader % 3 + 1;
+    write(&cluster, leader, 0..1).await;
+    cluster.group(leader).verify_voters(TIMEOUT).await.expect("the leader has a lease");
+    let digests = &cluster.group(away).replica.digests;
+    let at = digests.latest_entry().expect("the follower has a digest");
+    cluster.partition(leader, away);
+    write(&cluster, leader, 0..WRITES).await;
+    until("the log is purged", || cluster.log_state(leader).purged.is_some()).await;
+    cluster.heal(leader, away);
+    until("the follower has caught up", || cluster.registers(away) == cluster.registers(leader))
+        .await;
+    assert_eq!(digests.find(at), None);
+}
+
 async fn lose_power_after_purge(weaken: Weakened) -> Result<(), HostError> {
     let (mut cluster, leader) = Box::pin(with_budgets(92, BUDGET, weaken)).await;
     write(&cluster, leader, 0..WRITES).await;
