@@ -4,7 +4,8 @@
 //! would follow the leaders to their next node. The manager therefore ignores those causes:
 //!
 //! - at an overloaded node, because an honoured mark would suspend the balancing that relieves it;
-//! - at a node that has used up its CPU time during a rebalance, because the load is uneven until that ends; and
+//! - except for syncs, at a node that has used up its CPU time during a rebalance, because the load is uneven until
+//!   that ends; and
 //! - beyond a minority of any group's voters, so that a handover cannot start a cascade.
 //!
 //! The load delays syncs through the wait for the CPU, so it does not excuse those of a node with CPU time to spare.
@@ -25,6 +26,8 @@ use crate::stored::state::{StateExt, is_up, members_on};
 
 /// A node counts as overloaded for this long, which bridges dips in the load and gaps in its measurements.
 const OVERLOAD_MS: u64 = 10_000;
+/// A new leader of the manager waits this long for the first figures of every shard before it judges a busy node.
+const FIGURES_WAIT_MS: u64 = 60_000;
 /// With leader zones, a new mark waits this long for those of the zone's other nodes.
 const ZONE_WAIT_MS: u64 = 4_000;
 
@@ -89,8 +92,11 @@ fn hangs(request: &v1::HeartbeatRequest) -> bool {
         || request.sync_us.is_some_and(|sync_us| sync_us >= HUNG_SYNC_US)
 }
 
+/// A rebalance does not excuse slow syncs, because the node has already allowed for its wait for the CPU.
 fn is_busy_rebalancing(state: &v1::ManagerState, request: &v1::HeartbeatRequest) -> bool {
-    request.is_cpu_used_up() && state.running().any(|step| step.priority == REBALANCE)
+    request.is_cpu_used_up()
+        && request.slow_cause() != SlowCause::Unspecified
+        && state.running().any(|step| step.priority == REBALANCE)
 }
 
 /// The slow nodes with which `node` would make up half of a group's voters.
@@ -131,11 +137,19 @@ fn is_overloaded(
     now: Now,
 ) -> bool {
     let node = request.info.as_ref().map_or(0, |info| info.id);
-    let Some(measured) = observed.meter.measurements(now.mono_ms) else {
-        // An overloaded node may be the one whose figures are late.
-        return request.is_cpu_used_up();
+    let rates = match observed.meter.measurements(now.mono_ms) {
+        Some(measured) => measured.rates,
+        None if !request.is_cpu_used_up() => return false,
+        // The late figures may be this node's own, whether it is overloaded or starved.
+        None => {
+            let known = observed.meter.last_rates(state);
+            if known.contains(&None) && now.mono_ms < observed.since_ms + FIGURES_WAIT_MS {
+                return true;
+            }
+            known.into_iter().map(Option::unwrap_or_default).collect()
+        }
     };
-    let portions = Owners::leaders(state, now.group_ms).divide(&measured.rates);
+    let portions = Owners::leaders(state, now.group_ms).divide(&rates);
     let Some(own) = portions.iter().find(|portion| portion.node == node) else { return false };
     let is_slow_now = |other| match observed.slow_mark(other) {
         Some(

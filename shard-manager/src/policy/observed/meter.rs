@@ -125,6 +125,12 @@ impl Meter {
         self.shards.iter().map(rate).collect()
     }
 
+    /// Each shard's last load units per second, however old. `None` if the shard has had no report in this term.
+    pub fn last_rates(&self, state: &v1::ManagerState) -> Vec<Option<u64>> {
+        let rate = |reading: &Reading| reading.at_ms.map(|_| rounded(reading.milli_units));
+        (0..state.shards.len()).map(|shard| self.shards.get(shard).and_then(rate)).collect()
+    }
+
     /// The present figures, or `None` unless every shard has a fresh report.
     pub fn measurements(&self, now_ms: u64) -> Option<Measurements> {
         let is_fresh =

@@ -70,15 +70,41 @@ fn node_with_a_used_up_cpu_keeps_its_leaders_until_the_loads_are_known() {
 }
 
 #[test]
-fn used_up_cpu_excuses_old_and_new_nodes_during_a_rebalance_but_not_during_a_repair() {
-    for (priority, is_used_up, is_slow) in
-        [(REBALANCE, true, false), (REBALANCE, false, true), (0, true, true)]
-    {
+fn node_with_a_used_up_cpu_is_relieved_if_the_loads_never_become_known() {
+    let mut world = settled();
+    world.used_up_cpus.insert(2, true);
+    world.slow_disks.insert(2);
+    pass(&mut world, 80_000);
+    assert!(world.observations.is_slow(2));
+}
+
+#[test]
+fn last_known_shares_decide_while_the_figures_are_late() {
+    for (homes, is_slow) in [(&[1, 2, 3][..], true), (&[2], false)] {
+        let mut world = settled();
+        load_at(&mut world, homes, LOW_RATE, 5);
+        pass(&mut world, 6_000);
+        assert!(world.observations.meter.measurements(world.now.mono_ms).is_none());
+        world.used_up_cpus.insert(2, true);
+        world.slow_disks.insert(2);
+        pass(&mut world, 20_000);
+        assert_eq!(world.observations.is_slow(2), is_slow, "load on {homes:?}");
+    }
+}
+
+#[test]
+fn used_up_cpu_excuses_late_replies_during_a_rebalance_but_neither_syncs_nor_a_repair() {
+    for (priority, cause, is_used_up, is_slow) in [
+        (REBALANCE, SlowCause::Replies, true, false),
+        (REBALANCE, SlowCause::Replies, false, true),
+        (REBALANCE, SlowCause::Unspecified, true, true),
+        (0, SlowCause::Replies, true, true),
+    ] {
         for is_new in [false, true] {
             let (mut world, _, _, to) = stopped_in(MoveState::Seed, 2);
             world.under_way = Some(CommandKind::Seed);
             world.state.moves[0].priority = priority;
-            world.slow_cause = SlowCause::Replies;
+            world.slow_cause = cause;
             let homes = Vec::from_iter(world.state.groups.iter().map(|group| group.home));
             let node = if is_new { to.node } else { homes[0] };
             // No node is above its share without any load.
@@ -86,7 +112,8 @@ fn used_up_cpu_excuses_old_and_new_nodes_during_a_rebalance_but_not_during_a_rep
             world.used_up_cpus.insert(node, is_used_up);
             world.slow_disks.insert(node);
             load_at(&mut world, &homes, 0, 20);
-            let case = format!("priority {priority}, used up: {is_used_up}, new: {is_new}");
+            let case =
+                format!("priority {priority}, {cause:?}, used up: {is_used_up}, new: {is_new}");
             assert_eq!(world.observations.is_slow(node), is_slow, "{case}");
         }
     }
