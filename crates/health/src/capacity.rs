@@ -54,6 +54,12 @@ fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
     cpu_percent(first.measured(id)?, last.measured(id)?)
 }
 
+/// The nodes that have used up their CPU time between two samples.
+pub(crate) fn busy_nodes(first: &Sample, last: &Sample) -> Vec<u32> {
+    let is_busy = |id: &u32| recent_cpu_percent(first, last, *id) >= Some(BUSY_PERCENT);
+    last.all_measured().map(|(id, _)| id).filter(is_busy).collect()
+}
+
 /// The rate of all nodes' requests. `None` if a node has restarted.
 fn requests_per_second(first: &Sample, last: &Sample) -> Option<f64> {
     let count = |node: &v1::NodeDiagnostics| -> u64 {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_types::Error;
 
+use crate::capacity::busy_nodes;
 use crate::cluster::{Baseline, Cluster};
 use crate::finding::Finding;
 use crate::sample::Sample;
@@ -113,6 +114,8 @@ impl Evidence {
     /// The problems that have lasted, and those in the latest sample that an earlier one does not show.
     pub(crate) fn findings(&self) -> Result<(Vec<Finding>, Vec<Finding>), Error> {
         let is_overloaded = self.is_overloaded();
+        let period = self.rate_start().zip(self.samples.last());
+        let busy = period.map(|(first, last)| busy_nodes(first, last)).unwrap_or_default();
         let check = |sample| {
             let cluster = self.cluster_at(sample)?;
             let mut groups = groups::check(sample, &cluster);
@@ -122,7 +125,7 @@ impl Evidence {
             panics::advise_restart(sample, &cluster, &mut groups);
             let data = data::check(sample, &cluster);
             let transactions = transactions::check(sample);
-            let (nodes, setup) = (nodes::check(sample, &cluster), setup::check(sample));
+            let (nodes, setup) = (nodes::check(sample, &cluster, &busy), setup::check(sample));
             let corruption = corruption::check(sample, &cluster);
             let links = links::check(sample, &cluster);
             Ok([groups, data, corruption, transactions, links, nodes, clocks::check(sample), setup]

@@ -28,10 +28,15 @@ const MIN_FREE_BYTES: u64 = 2 << 30;
 /// A node keeps crashing if it has done so this often in the last hour.
 const MIN_CRASHES: usize = 3;
 
-pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
+/// The nodes in `busy` have used up their CPU time.
+pub fn check(sample: &Sample, cluster: &Cluster<'_>, busy: &[u32]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, node) in sample.all_measured() {
-        findings.extend(slow_disk(sample, cluster, id, node));
+        // The time of a sync includes the wait for the CPU, which only the node itself can allow for.
+        let hangs = sync_us(node).is_some_and(|own_us| own_us >= HUNG_SYNC_US);
+        if !busy.contains(&id) || node.has_slow_disk || hangs {
+            findings.extend(slow_disk(sample, cluster, id, node));
+        }
         findings.extend(open_files(id, node));
     }
     findings.extend(sample.all_reported().filter_map(|(id, _)| full_disk(id, sample.space(id)?)));

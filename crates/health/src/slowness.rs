@@ -127,11 +127,9 @@ pub(crate) fn leaderships(
         format!("Node {} is slow too, so too few fast voters may be left to take over.", voter.node)
     } else {
         // The manager reports neither its pins nor which requests it ignores.
-        let overload = if node.has_slow_disk { "" } else { " the node is overloaded," };
-        format!(
-            "One leadership moves per second, unless `kvctl leader move` has pinned it,{overload} or no other voter \
-                can lead."
-        )
+        "One leadership moves per second, unless `kvctl leader move` has pinned it, the node is overloaded, or no \
+            other voter can lead."
+            .to_owned()
     };
     format!("It asks not to lead, but still leads {}. {why}", name_groups(&led))
 }

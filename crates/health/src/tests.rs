@@ -140,6 +140,27 @@ fn healthy_cluster_has_no_findings_even_if_one_sample_shows_problems() {
 }
 
 #[test]
+fn busy_node_has_a_slow_disk_only_if_it_says_so_or_a_sync_hangs() {
+    for (sync_ms, has_slow_disk, is_found) in
+        [(300, false, false), (300, true, true), (2_000, false, true)]
+    {
+        let seen = evidence(3, |sample| {
+            let node = &mut sample.diagnostics.nodes[1];
+            node.cpu_us = node.uptime_ms * 1_800;
+            node.sync = syncs_in(sync_ms);
+            node.has_slow_disk = has_slow_disk;
+        });
+        let findings = diagnose(&seen).unwrap().findings;
+        let slow_disk = findings.iter().find(|finding| finding.check == "slow-disk");
+        assert_eq!(slow_disk.is_some(), is_found, "{sync_ms} ms, marked: {has_slow_disk}");
+        if has_slow_disk {
+            let problem = &slow_disk.unwrap().problem;
+            assert!(problem.contains("the node is overloaded"), "{problem}");
+        }
+    }
+}
+
+#[test]
 fn disk_is_slow_relative_to_the_others_or_above_a_limit() {
     assert_eq!(on_node_2(|node| node.sync = syncs_in(24)), "");
     assert_eq!(on_node_2(|node| node.sync = syncs_in(25)), "slow-disk 2, add-node");
