@@ -3,7 +3,7 @@
 Each part gives each kind of burst a new cluster of three nodes, and repeats the burst while the part's event happens.
 All calls have the default deadline, and the bursts stay within the limits on the queues' memory. A part fails if a call
 is refused with `write_queue` or `transactions`, if a node counts any `Overloaded` error, or if no burst is served in
-full after the event.
+full after the event. In `steady`, a call may fail only because a leader has moved.
 
 The simulation's `overload::` tests send bursts across a long sync and between distant regions.
 """
@@ -91,7 +91,11 @@ class Cluster(GrowingCluster[Node]):
 
     def overloaded_errors(self) -> int:
         """Counts the errors that the running nodes have returned, including those that a node or gateway retried."""
-        lines = [line for node in self.nodes for line in (fetch(self.port(node, HTTP), "metrics") or "").splitlines()]
+        lines: list[str] = []
+        for node in self.nodes:
+            page = fetch(self.port(node, HTTP), "metrics")
+            assert page, f"cannot read the metrics of node {node}"
+            lines += page.splitlines()
         errors = [line for line in lines if line.startswith("annulus_request_errors_total{")]
         return sum(int(line.split()[-1]) for line in errors if 'kind="Overloaded"' in line)
 
@@ -229,6 +233,8 @@ def check(burst: Burst, event: Event, cluster: Cluster) -> None:
     assert not any(outcomes[limit] for limit in REFUSALS), "a healthy cluster has refused calls"
     assert errors == 0, f"the nodes have refused {errors} attempts, which a node or the gateway may have retried"
     assert set(last) == {SERVED}, f"the last burst ended with {dict(last)}"
+    if event is steady:
+        assert set(outcomes) <= {SERVED, "not_leader"}, "calls have failed although nothing happened"
 
 
 def part(event: Event, options: argparse.Namespace, _: ExitStack) -> None:

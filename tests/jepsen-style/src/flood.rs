@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use annulus_client::{Bytes, Client, Error, KeyRange, Limit, MayHaveApplied};
+use annulus_client::{Bytes, Client, Error, KeyRange, MayHaveApplied};
 use annulus_runtime::Random;
 use anyhow::{Context as _, Result};
 use futures_util::stream::FuturesUnordered;
@@ -34,7 +34,7 @@ const SCAN_DEADLINE: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Acknowledged,
-    /// Not applied, because of the limit `write_queue` or `transactions`.
+    /// Not applied, because an overloaded node asks for less. A write that only expires in a queue does not count.
     Refused,
     /// Not applied, for another reason.
     Failed,
@@ -43,11 +43,14 @@ enum Outcome {
 
 impl Outcome {
     fn of(result: Result<(), Error>) -> Self {
-        let Err(error) = result else { return Self::Acknowledged };
-        match (error.may_have_applied, error.limit()) {
-            (MayHaveApplied::No, Some(Limit::WriteQueue | Limit::Transactions)) => Self::Refused,
-            (MayHaveApplied::No, _) => Self::Failed,
-            (MayHaveApplied::Yes | MayHaveApplied::Unknown, _) => Self::Unknown,
+        let Err(Error { kind, may_have_applied, retry_after_ms, .. }) = result else {
+            return Self::Acknowledged;
+        };
+        let error = annulus_types::Error { kind, may_have_applied, retry_after_ms };
+        match may_have_applied {
+            MayHaveApplied::No if error.asks_for_less() => Self::Refused,
+            MayHaveApplied::No => Self::Failed,
+            MayHaveApplied::Yes | MayHaveApplied::Unknown => Self::Unknown,
         }
     }
 }
@@ -64,7 +67,7 @@ pub struct FloodCounts {
     pub acknowledged: u64,
     pub refused_puts: u64,
     pub refused_transactions: u64,
-    /// Calls that were not applied for another reason than overload.
+    /// Calls that were not applied for another reason than a refusal.
     pub failed: u64,
     pub unknown: u64,
 }
@@ -202,6 +205,8 @@ impl Flood {
 
 #[cfg(test)]
 mod tests {
+    use annulus_client::Limit;
+
     use super::*;
 
     /// Checks one transaction. Each scan is given as the number of the transaction's keys that it has found.
@@ -210,6 +215,14 @@ mod tests {
         flood.calls.lock().push(Call { is_transaction: true, outcome });
         let scan = |count| flood.keys(0).into_iter().take(count).collect();
         !flood.violations(&scan(earlier), &scan(later)).is_empty()
+    }
+
+    #[test]
+    fn expiry_in_a_queue_is_no_refusal() {
+        let expired = annulus_types::Error::overloaded(Limit::WriteQueue, 20);
+        assert_eq!(Outcome::of(Err(expired.into())), Outcome::Failed);
+        let refused = annulus_types::Error::asking_for_less(Limit::WriteQueue, 0);
+        assert_eq!(Outcome::of(Err(refused.into())), Outcome::Refused);
     }
 
     #[test]

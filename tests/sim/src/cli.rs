@@ -237,8 +237,18 @@ fn run_seeds(args: &Args) -> ExitCode {
             print!(", repairs or drains waited for space in {seeds_with_waits} seeds");
         }
         println!();
+        if args.has_overload && !has_refusals(&counts) {
+            eprintln!("the overload must make the nodes refuse both puts and transactions");
+            return ExitCode::FAILURE;
+        }
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// A single seed may have no refusal, because its other faults can keep the flood from the leaders.
+fn has_refusals(runs: &[Counts]) -> bool {
+    runs.iter().any(|run| run.flood.refused_puts > 0)
+        && runs.iter().any(|run| run.flood.refused_transactions > 0)
 }
 
 fn threads() -> usize {
@@ -391,6 +401,15 @@ fn init_logging() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn overload_needs_refusals_of_both_kinds_in_some_seeds() {
+        let mut runs = [Counts::default(); 3];
+        runs[0].flood.refused_puts = 1;
+        assert!(!has_refusals(&runs));
+        runs[1].flood.refused_transactions = 1;
+        assert!(has_refusals(&runs));
+    }
 
     #[test]
     fn slow_seed_holds_up_only_its_own_thread_and_results_stay_in_order() {

@@ -31,7 +31,7 @@ fn definition_is_consistent_and_every_command_has_its_own_help() {
 }
 
 #[test]
-fn campaign_has_every_workload_and_fault_and_run_has_one_of_each() {
+fn campaign_has_every_workload_and_fault_but_overload_and_run_has_one_of_each() {
     let campaign = options("campaign --program BINARY --minutes 0.5");
     assert_eq!(
         (campaign.workloads.len(), campaign.length),
@@ -40,7 +40,8 @@ fn campaign_has_every_workload_and_fault_and_run_has_one_of_each() {
     let Target::Local(local) = campaign.target else { panic!("expected a local cluster") };
     for (name, nemesis) in Nemesis::NAMES {
         let is_available = cfg!(target_os = "linux") || !nemesis.needs_proxy();
-        assert_eq!(local.nemeses.contains(&nemesis), is_available && name != "none", "{name}");
+        let is_default = !matches!(nemesis, Nemesis::None | Nemesis::Overload);
+        assert_eq!(local.nemeses.contains(&nemesis), is_available && is_default, "{name}");
     }
     for command in ["run", "registers"] {
         let run = options(&format!("{command} --program BINARY"));
