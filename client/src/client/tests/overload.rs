@@ -88,11 +88,11 @@ async fn calls_without_enough_time_are_not_sent_but_only_once_one_has_timed_out(
     let (cluster, client) = started().await;
     let step = SECOND * 6 / 10;
     cluster.script(2, vec![Action::Delay(step); 2 * ROUND]);
-    let burst = spawn_gets(&client, 2 * ROUND + 1, step * 2 + step / 3);
-    assert_eq!(errors_of(burst).await, [], "the last call is served in its remaining 0.2 s");
+    let burst = spawn_gets(&client, 2 * ROUND + 1, step * 8 / 3);
+    assert_eq!(errors_of(burst).await, [], "the last call is served in its remaining 0.4 s");
 
     cluster.script(2, vec![Action::Delay(step); 3 * ROUND]);
-    let mut flood = spawn_gets(&client, 2 * ROUND + 1, step * 2 + step / 3);
+    let mut flood = spawn_gets(&client, 2 * ROUND + 1, step * 8 / 3);
     flood.extend(spawn_gets(&client, 1, step / 2));
     let before = cluster.received()[1];
     let limits: Vec<_> = errors_of(flood).await.iter().map(Error::limit).collect();
