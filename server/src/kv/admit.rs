@@ -85,6 +85,8 @@ pub(super) enum Admitted {
     Write(Write),
     /// The write has no body, because each attempt encodes its own.
     Transaction(Write, Distributed),
+    /// Several steps of a transaction, which get one reply.
+    Steps(Vec<Write>),
 }
 
 /// A mutation with several tokens, its operation id, and the owner of that id's writer.
@@ -211,6 +213,12 @@ pub(super) fn admit(
         // A pipelined call has not passed the check of its method.
         context.caller.check(spec.name, Requirement::Node)?;
     }
+    let call = match call {
+        Call::TxnStep(request) if !request.further.is_empty() => {
+            return admit_steps(request, |step| admit(context, cluster, quotas, op, step));
+        }
+        call => call,
+    };
     let token = spec.effect.uses_log().then(|| call.token());
     let list_revoked = matches!(&call, Call::InspectLease(inspect) if inspect.list_revoked);
     let owner = match &call {
@@ -263,6 +271,25 @@ pub(super) fn admit(
             }
         }
     })
+}
+
+/// Admits each step as a call of its own. All must be of one kind, because the overload gate sees only the first.
+fn admit_steps(
+    request: v1::TxnStepRequest,
+    admit_step: impl Fn(Call) -> Result<Admitted, Error>,
+) -> Result<Admitted, Error> {
+    let kind = request.operation.first().copied();
+    let mut writes = Vec::with_capacity(1 + request.further.len());
+    let first = v1::FurtherTxnStep { token: request.token, operation: request.operation };
+    for v1::FurtherTxnStep { token, operation } in std::iter::once(first).chain(request.further) {
+        let is_same_kind = operation.first().copied() == kind;
+        let step = v1::TxnStepRequest { token, operation, ..Default::default() };
+        match admit_step(Call::TxnStep(step))? {
+            Admitted::Write(write) if is_same_kind => writes.push(write),
+            _ => return Err(Error::bad_request("further", "must be steps of the same kind")),
+        }
+    }
+    Ok(Admitted::Steps(writes))
 }
 
 /// Makes the shard return the result of an earlier attempt if it has one, and otherwise reject the mutation without an

@@ -34,6 +34,9 @@ impl KvService {
             Admitted::Transaction(write, mutation) => {
                 Box::pin(serving.commit(context, write, mutation)).await
             }
+            Admitted::Steps(writes) => {
+                Box::pin(serving.propose_steps(writes, context.remaining())).await
+            }
             Admitted::Write(write) => {
                 let (token, lease) = (write.token, write.lease);
                 serving.check_lease(context, token, lease).await?;

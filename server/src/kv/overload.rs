@@ -138,7 +138,8 @@ impl Gate<'_> {
         if !group.is_leader() {
             return Ok(());
         }
-        self.check_write(&group, unqueued(&group), weight, remaining)?;
+        let further = if let Call::TxnStep(step) = call { step.further.len() } else { 0 };
+        self.check_write(&group, unqueued(&group) + further, weight, remaining)?;
         let is_at_home = |_, key: &Bytes| if token_of(key) == home { Ok(()) } else { Err(()) };
         if matches!(call, Call::Txn(_)) && call.try_for_each_key(is_at_home).is_err() {
             self.check_transaction(weight, remaining)?;

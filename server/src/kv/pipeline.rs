@@ -46,7 +46,7 @@ use tonic::Status;
 
 use self::batch::WriteBatch;
 use self::message::Decoded;
-use self::outbox::WriteOutbox;
+pub(super) use self::outbox::WriteOutbox;
 use self::reads::Reads;
 use self::remote::{HeldWrite, RemoteJobs, RemoteResult};
 use self::shed::{Refused, Shed};
@@ -578,7 +578,7 @@ fn approximate_size(answer: &Answer) -> usize {
         Answer::BatchWritten(written) => 9 * written.versions.len(),
         Answer::Transacted(reply) => prost::Message::encoded_len(reply),
         Answer::TxnRead(reply) => prost::Message::encoded_len(reply),
-        Answer::TxnStepped(reply) => reply.outcome.len(),
+        Answer::TxnStepped(reply) => prost::Message::encoded_len(reply),
         // An error may carry a routing table.
         Answer::Error(error) => prost::Message::encoded_len(error),
         _ => 0,

@@ -10,6 +10,7 @@ use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, MAX_TTL_MS, MULTI_GET_KEYS
 use annulus_types::{ErrorKind, MayHaveApplied, NamespaceId, Revision, token_of};
 
 use super::*;
+use crate::intents::{Attempt, Part};
 use crate::operation::{self as op, Expect, Guard, Item, Op};
 use crate::outcome::{Outcome, Point};
 
@@ -69,6 +70,31 @@ fn invalid_call_is_rejected_before_it_is_forwarded() {
     assert_eq!(forward("k", None), Ok(()));
     assert_eq!(field(forward("", None).unwrap_err()).0, "key");
     assert_eq!(field(forward("k", Some(1)).unwrap_err()).0, "value_crc32");
+}
+
+#[test]
+fn further_steps_are_validated_and_must_be_of_the_first_kind() {
+    let part = Part {
+        guards: vec![v1::TxnGuard { key: text("k"), ..Default::default() }],
+        ..Part::default()
+    };
+    let attempt = Attempt { retries: 0, id: 1, home: 0 };
+    let prepare = Op::Prepare(op::Prepare { attempt, part, holds_locks: true });
+    let token = token_of(b"k").0;
+    let finish = Op::Finish(op::Finish { token, attempt: 1, committed: 0 });
+    let admit_pair = |first: &Op, second: &Op, second_token| {
+        let further = vec![v1::FurtherTxnStep { token: second_token, operation: second.encode() }];
+        let request =
+            v1::TxnStepRequest { header: None, token, operation: first.encode(), further };
+        let quotas = Quotas::new(Clock::simulated(1000, 0));
+        admit(&context(None)?, ClusterId([1; 16]), &quotas, None, request.into_call())
+    };
+    let admitted = admit_pair(&prepare, &prepare, token);
+    assert!(matches!(admitted, Ok(Admitted::Steps(writes)) if writes.len() == 2));
+    let wrong_token = admit_pair(&prepare, &prepare, token ^ 1);
+    assert_eq!(field(wrong_token.err().unwrap()).0, "operation");
+    let mixed = admit_pair(&finish, &prepare, token);
+    assert_eq!(field(mixed.err().unwrap()).0, "further");
 }
 
 #[test]

@@ -20,8 +20,8 @@ pub(in crate::kv) enum Keys {
     Plain(Vec<Bytes>),
     /// A `Txn`, with whether it writes each key.
     Transaction { home: Option<Token>, keys: Vec<(Bytes, bool)> },
-    /// An encoded step. Only admission bounds the memory that decoding it takes.
-    Step(Bytes),
+    /// Encoded steps. Only admission bounds the memory that decoding them takes.
+    Steps(Vec<Bytes>),
 }
 
 /// A request that counts for the hot keys.
@@ -44,7 +44,10 @@ impl Sampled for Call {
                 let home = first.map(|key| token_of(key));
                 Keys::Transaction { home, keys: accesses(&txn.guards, &txn.items) }
             }
-            Self::TxnStep(step) => Keys::Step(step.operation.clone()),
+            Self::TxnStep(step) => {
+                let further = step.further.iter().map(|further| further.operation.clone());
+                Keys::Steps(further.chain([step.operation.clone()]).collect())
+            }
             _ => {
                 let mut keys = Vec::new();
                 let Ok(()) = self.try_for_each_key(|_, key| {
@@ -69,10 +72,15 @@ impl Keys {
             Self::Plain(keys) => return keys.into_iter().map(|key| (key, is_write)).collect(),
             // A node that only forwards a transaction gets its own keys back in a `Prepare`.
             Self::Transaction { home, keys } => home.is_some_and(leads).then_some(keys),
-            Self::Step(operation) => match Op::decode(operation) {
-                Ok(Op::Prepare(step)) => Some(accesses(&step.part.guards, &step.part.items)),
-                _ => None,
-            },
+            Self::Steps(operations) => {
+                let mut keys = Vec::new();
+                for operation in operations {
+                    if let Ok(Op::Prepare(step)) = Op::decode(operation) {
+                        keys.extend(accesses(&step.part.guards, &step.part.items));
+                    }
+                }
+                Some(keys)
+            }
         };
         // An item replaces the guard of the same key.
         let mut distinct = BTreeMap::new();

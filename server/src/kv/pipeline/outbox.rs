@@ -6,14 +6,14 @@ use parking_lot::Mutex;
 
 /// The write results that a stream has not collected yet. Bounded by the stream's writes in flight.
 #[derive(Default)]
-pub(super) struct WriteOutbox {
+pub(in crate::kv) struct WriteOutbox {
     ready: Mutex<Vec<(u64, ProposalResult)>>,
     stream: AtomicWaker,
 }
 
 impl WriteOutbox {
     /// Takes all results. The next flush wakes `waker`.
-    pub(super) fn take(&self, waker: &std::task::Waker) -> Vec<(u64, ProposalResult)> {
+    pub(in crate::kv) fn take(&self, waker: &std::task::Waker) -> Vec<(u64, ProposalResult)> {
         // Register first, so that a concurrent flush is not missed.
         self.stream.register(waker);
         std::mem::take(&mut *self.ready.lock())

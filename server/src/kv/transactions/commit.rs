@@ -15,7 +15,7 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::Proposed;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, Role, ShardId, Token};
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
+use futures_util::future::join;
 use tokio::time::{timeout, timeout_at};
 
 use super::coordinator::{Coordinator, STEP_TIMEOUT, late};
@@ -155,16 +155,19 @@ impl Coordinator {
         plan: &Plan,
         is_replay: bool,
     ) -> Result<Vec<v1::Receipt>, Error> {
-        let votes = std::mem::take(&mut self.votes);
-        let steps = votes.iter().map(|(token, vote)| {
+        let (mut writing, mut guarding) = (Vec::new(), Vec::new());
+        for (token, vote) in std::mem::take(&mut self.votes) {
             let committed = vote.intent.filter(|_| !is_replay).unwrap_or(0);
-            let deadline = if plan.writes(*token) { self.deadline } else { self.step_deadline() };
-            self.serving
-                .finish(Finish { token: token.0, attempt: self.attempt.id, committed }, deadline)
-        });
-        let written =
-            votes.keys().zip(join_all(steps).await).filter(|(token, _)| plan.writes(**token));
-        let receipts: Result<_, Error> = written.map(|(_, finished)| Ok(finished?.1)).collect();
+            let finishes = if plan.writes(token) { &mut writing } else { &mut guarding };
+            finishes.push(Finish { token: token.0, attempt: self.attempt.id, committed });
+        }
+        let (written, _) = join(
+            self.serving.finish_all(writing, self.deadline),
+            self.serving.finish_all(guarding, self.step_deadline()),
+        )
+        .await;
+        let receipts: Result<_, Error> =
+            written.into_iter().map(|(_, finished)| Ok(finished?.1)).collect();
         receipts.map_err(|_| Error::unknown(ErrorKind::OutcomeUnknown))
     }
 }

@@ -14,7 +14,6 @@ use annulus_runtime::OnEnd;
 use annulus_types::features::SHARING_VERSION;
 use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, Token};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -210,20 +209,21 @@ impl Coordinator {
         let (attempt, deadline) = (self.attempt, self.step_deadline());
         let steps = parts.iter().map(|(token, part)| {
             let prepare = Prepare { attempt, part: part.clone(), holds_locks: true };
-            self.serving.step(*token, Op::Prepare(prepare), deadline)
+            (*token, Op::Prepare(prepare))
         });
+        let steps = steps.collect();
         let mut result = Ok(());
-        for (token, reply) in parts.keys().zip(join_all(steps).await) {
+        for (token, reply) in self.serving.step_all(steps, deadline).await {
             match reply {
                 Ok((Outcome::Transacted { report, at }, _)) => {
                     let intent = (!report.has_failed_guard()).then_some(at.revision.0);
-                    self.votes.insert(*token, Vote { intent, report });
+                    self.votes.insert(token, Vote { intent, report });
                 }
                 Ok(_) => result = result.and(Err(locked_key())),
                 Err(error) => {
                     let error = self.unless_overloaded(aborted_by(error));
                     if is_timeout(&error) {
-                        let group = self.serving.group_of(*token);
+                        let group = self.serving.group_of(token);
                         self.serving.transactions.unavailable.lock().extend(group);
                     }
                     result = Err(error);
@@ -246,17 +246,13 @@ impl Coordinator {
     /// Aborts the intents of `votes`. Returns whether all are known to have been held until now.
     pub(super) async fn release(&mut self) -> bool {
         let (serving, attempt, deadline) = (&self.serving, self.attempt.id, self.step_deadline());
-        let held =
-            std::mem::take(&mut self.votes).into_iter().filter(|(_, vote)| vote.intent.is_some());
-        let steps: Vec<_> = held
-            .map(|(token, vote)| async move {
-                let finished = serving
-                    .finish(Finish { token: token.0, attempt, committed: 0 }, deadline)
-                    .await;
-                finished.is_ok_and(|(revision, _)| Some(revision) == vote.intent)
-            })
+        let votes = std::mem::take(&mut self.votes);
+        let aborts = (votes.iter().filter(|(_, vote)| vote.intent.is_some()))
+            .map(|(token, _)| Finish { token: token.0, attempt, committed: 0 })
             .collect();
-        !join_all(steps).await.contains(&false)
+        serving.finish_all(aborts, deadline).await.into_iter().all(|(token, finished)| {
+            finished.is_ok_and(|(revision, _)| Some(revision) == votes[&token].intent)
+        })
     }
 
     /// Ends the attempt. Returns its result if that is final, or `None` once it is time for a retry.

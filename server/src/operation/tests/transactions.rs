@@ -141,8 +141,8 @@ fn step_is_refused_unless_a_fenced_transaction_could_have_sent_it() {
         ("reserved namespace", prepare(u32::MAX, guards(0), puts(1, 7)), false),
         ("local step", decided(put()), false),
     ] {
-        let step =
-            v1::TxnStepRequest { header: None, token: token_of(b"k").0, operation: op.encode() };
+        let token = token_of(b"k").0;
+        let step = v1::TxnStepRequest { token, operation: op.encode(), ..Default::default() };
         assert_eq!(proposed(Call::TxnStep(step)).is_ok(), is_valid, "{case}");
     }
 }

@@ -3,6 +3,7 @@
 mod bank;
 mod contention;
 mod splittable;
+mod steps;
 mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -46,7 +46,8 @@ fn incr(key: &str, delta: i64) -> v1::TxnItem {
 }
 
 async fn step(node: Channel, token: Token, op: Op) {
-    let request = v1::TxnStepRequest { header: None, token: token.0, operation: op.encode() };
+    let request =
+        v1::TxnStepRequest { token: token.0, operation: op.encode(), ..Default::default() };
     KvClient::new(node).txn_step(request).await.unwrap();
 }
 
