@@ -13,7 +13,7 @@ use super::Shards;
 use super::dedup::MutationId;
 use super::live::TailSender;
 use super::load::{part_keys, row_keys};
-use crate::editor::{KeyStates, RowKey, ShardEditor};
+use crate::editor::{KeyStates, RowKey, ShardEditor, StateSource};
 use crate::expiry::ExpiryIndex;
 use crate::history::History;
 use crate::intents::IntentTable;
@@ -238,9 +238,16 @@ impl ShardState {
         finish: &Finish,
         entry: &mut Entry<'_>,
     ) -> Result<Vec<RowKey>, EngineError> {
-        let intent = self.intents.held_by(Token(finish.token), finish.attempt);
-        let keys =
-            intent.map(|intent| part_keys(&intent.part, self.head.prefix)).unwrap_or_default();
+        let Some(intent) = self.intents.held_by(Token(finish.token), finish.attempt) else {
+            return Ok(Vec::new());
+        };
+        let keys = part_keys(&intent.part, self.head.prefix);
+        // A key that `Prepare` did not find is still absent (T1). The key cache knows only the keys that exist.
+        for (key, existed) in keys[intent.part.guards.len()..].iter().zip(&intent.report.existed) {
+            if !existed && entry.key_states.source(key).is_none() {
+                entry.key_states.set(key, None, StateSource::Cache);
+            }
+        }
         entry.load(&keys)?;
         Ok(keys)
     }

@@ -4,6 +4,7 @@ use annulus_proto::v1::TxnFailureKind;
 use annulus_types::limits::{GROUP_INTENT_BYTES, TXN_KEYS, TXN_SUMS, VALUE_BYTES};
 
 use super::*;
+use crate::shards::tests::reads::RacingEngine;
 
 fn commit(fixture: &mut Fixture, request: &v1::TxnRequest, fence: Option<Fence>) -> v1::TxnReply {
     let run = Run::new(1, request, fence).prepared(fixture);
@@ -71,6 +72,24 @@ fn keep_ttl_and_increments_keep_deadlines_and_leases_and_new_ttls_start_at_finis
     index.sort();
     assert_eq!(index, ["home", "kept", "sum"].map(|name| (old_ms, name.to_owned())));
     assert_eq!(fixture.read("leased").value.unwrap().lease, Some(lease(1)));
+}
+
+#[test]
+fn finish_does_not_look_again_for_keys_that_prepare_did_not_find() {
+    let engine = Arc::new(RacingEngine::default());
+    let opened = Fixture::open(Arc::clone(&engine) as Arc<dyn Engine>);
+    let mut fixture = Fixture { version: TRANSACTION_VERSION, ..opened };
+    fixture.one(Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) }));
+    fixture.one(put("{b}old", "1"));
+    let items = [set("a", "v"), set("{b}new", "v"), set("{b}old", "v")];
+    let run = fixture.prepare(1, &request(&[guard("{b}old", GuardKind::Present)], &items));
+    fixture.one(run.decide());
+    let finishes = run.resolve(&mut fixture);
+    *engine.event.lock() = Some(Box::new(|| {}));
+    fixture.all(finishes);
+    assert!(engine.event.lock().take().is_some(), "`Finish` must not read from the engine");
+    assert_eq!(fixture.values(["{b}new", "{b}old"]), ["v", "v"]);
+    assert_eq!(fixture.read("a").head.keys, 3, "the overwritten key must count once");
 }
 
 #[test]
