@@ -168,7 +168,8 @@ impl Serving {
                 }
                 let ticket = proposals.len() as u64;
                 let answer = annulus_raft::Answer::to_outbox(Arc::clone(&outbox) as _, ticket);
-                proposals.push(Proposal { shard: pending.shard, body, limit, answer });
+                let shard = pending.shard;
+                proposals.push(Proposal { shard, body, limit, is_sheddable: false, answer });
                 Ok(pending)
             }));
         }
