@@ -161,12 +161,14 @@ impl Inner {
                 Step::After(pause) => (pause, false),
                 Step::NewWriter(pause) => (pause, true),
             };
-        let pause = match (state.budget, state.deadline.left()) {
+        let latest = match (state.budget, state.deadline.left()) {
             // The status request needs its share of the time.
-            (Some(budget), Some(left)) if state.retry.in_doubt() => pause.min(budget.spare(left)),
-            _ => pause,
+            (Some(budget), Some(left)) if state.retry.in_doubt() => {
+                Deadline::after(&self.env.clock, budget.spare(left))
+            }
+            _ => state.deadline.clone(),
         };
-        self.pause(pause, &state.retry, state.last.as_mut(), &state.deadline).await;
+        self.pause(pause, &state.retry, state.last.as_mut(), &latest).await;
         if needs_new_writer {
             // The attempt failed because the writer expired, not because of the node, so try the same node again.
             state.last = None;

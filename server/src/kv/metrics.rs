@@ -17,6 +17,8 @@ use prometheus::{
 };
 use tokio::time::Instant;
 
+use crate::intake::RequestMemory;
+
 const MODES: [&str; 6] = ["write", "linearizable", "strict", "session", "bounded", "any"];
 
 pub(super) struct RequestMetrics {
@@ -106,16 +108,19 @@ pub(super) fn is_fault(error: &Error) -> bool {
 
 /// Whether a node refused a call because it has too much work, unlike a refusal for a rate limit or a locked key.
 fn is_overload(error: &Error) -> bool {
-    matches!(
-        error.limit(),
-        Some(
-            Limit::WriteQueue
-                | Limit::Transactions
-                | Limit::ReadQueue
-                | Limit::ReplyMemory
-                | Limit::Pipeline
+    // Request memory is named by no variant of `Limit`.
+    *error == RequestMemory::exhausted()
+        || matches!(
+            error.limit(),
+            Some(
+                Limit::ForwardingMemory
+                    | Limit::WriteQueue
+                    | Limit::Transactions
+                    | Limit::ReadQueue
+                    | Limit::ReplyMemory
+                    | Limit::Pipeline
+            )
         )
-    )
 }
 
 impl RequestMetrics {

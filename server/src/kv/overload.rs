@@ -26,6 +26,8 @@ use crate::serving::Serving;
 /// The most open calls that the connection of a light caller has.
 const MAX_LIGHT_CALLS: usize = 32;
 const SHORT_RETRY_MS: u32 = 20;
+/// A call with less time may fail on a node that has room, so its refusal says nothing about the load.
+const MIN_USUAL_TIME: Duration = Duration::from_millis(500);
 /// A light caller's transaction must fit three of these waits into its attempt of about 2 s.
 const WRITE: Allowance = Allowance { heavy_ms: 350, light_ms: 900, round_trips: 2 };
 /// A transaction waits for three entries in a row, and less time would make them too short to be efficient.
@@ -83,11 +85,11 @@ impl Allowance {
         let fits = match weight {
             Weight::Heavy => !is_full && wait <= remaining * 3 / 5,
             Weight::Light => wait <= max_wait(self.light_ms) && wait <= remaining * 3 / 5,
-            Weight::Prepare => wait <= remaining * 3 / 4,
+            Weight::Prepare => !is_full || wait <= remaining * 3 / 4,
         };
         if fits {
             Verdict::Admit
-        } else if is_full {
+        } else if is_full || remaining >= MIN_USUAL_TIME {
             Verdict::Full
         } else {
             Verdict::TooLate
@@ -138,8 +140,7 @@ impl Gate<'_> {
         if !group.is_leader() {
             return Ok(());
         }
-        let further = if let Call::TxnStep(step) = call { step.further.len() } else { 0 };
-        self.check_write(&group, unqueued(&group) + further, weight, remaining)?;
+        self.check_write(&group, unqueued(&group), weight, remaining)?;
         let is_at_home = |_, key: &Bytes| if token_of(key) == home { Ok(()) } else { Err(()) };
         if matches!(call, Call::Txn(_)) && call.try_for_each_key(is_at_home).is_err() {
             self.check_transaction(weight, remaining)?;
@@ -203,6 +204,8 @@ mod tests {
     #[test]
     fn short_deadline_does_not_prolong_the_overload() {
         assert_eq!(judge(30, Weight::Heavy, 20, 0), Verdict::TooLate);
+        assert_eq!(judge(30, Weight::Prepare, 20, 0), Verdict::Admit);
+        assert_eq!(judge(340, Weight::Heavy, 550, 0), Verdict::Full, "this deadline is not short");
     }
 
     #[test]

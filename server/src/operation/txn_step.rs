@@ -130,7 +130,7 @@ pub(crate) fn answer(outcome: Outcome, receipt: v1::Receipt) -> Option<Answer> {
     // Release 0.1.4 retries after a conflict, and could not decode the other outcome.
     let outcome =
         if is_slow { Outcome::Conflict { at: Point::default() } } else { outcome }.encode();
-    let reply = v1::TxnStepReply { receipt: Some(receipt), outcome, is_slow, steps: Vec::new() };
+    let reply = v1::TxnStepReply { receipt: Some(receipt), outcome, is_slow, ..Default::default() };
     Some(Answer::TxnStepped(reply))
 }
 

@@ -82,7 +82,15 @@ impl Serving {
         let mut results = Vec::with_capacity(steps.len());
         let mut unanswered = Vec::new();
         for (token, op) in steps {
-            match replies.next().filter(|reply| reply.receipt.is_some()) {
+            match replies.next() {
+                Some(v1::TxnStepReply { error: Some(error), .. }) => {
+                    let error = Error::from(error);
+                    if is_final(&op, &error) {
+                        results.push((token, Err(error)));
+                    } else {
+                        unanswered.push((token, op));
+                    }
+                }
                 Some(reply) => results.push((token, self.read_step_reply(token, reply))),
                 None => unanswered.push((token, op)),
             }
@@ -107,10 +115,10 @@ impl Serving {
             v1::TxnStepRequest { header: None, token: token.0, operation: op.encode(), further };
         let mut local = None;
         if self.find(*token).is_some_and(|(_, group)| group.role().0 == Role::Leader) {
-            // The forwarder retries until the deadline, also at this node, and a commit must not give up earlier.
-            let is_final = |error: &Error| !should_forward(error) && !matches!(op, Op::Finish(_));
             let result = self.step_locally(steps, &request, deadline).await;
-            local = Some(result).filter(|result| result.as_ref().err().is_none_or(is_final));
+            if result.as_ref().err().is_none_or(|error| is_final(op, error)) {
+                local = Some(result);
+            }
         }
         let via =
             if is_prepare { &self.transactions.locking } else { &self.transactions.unlocking };
@@ -135,7 +143,7 @@ impl Serving {
             && let Some(gate) = self.overload_gate()
         {
             let (_, group) = self.locate(*token)?;
-            gate.check_write(&group, request.further.len(), Weight::Prepare, until(deadline))?;
+            gate.check_write(&group, 0, Weight::Prepare, until(deadline))?;
         }
         let first = write(&steps[0], &request.operation);
         if request.further.is_empty() {
@@ -233,6 +241,11 @@ impl Serving {
     }
 }
 
+/// Whether a step is not sent again. The forwarder retries until the deadline, and a commit must not give up earlier.
+fn is_final(op: &Op, error: &Error) -> bool {
+    !should_forward(error) && !matches!(op, Op::Finish(_))
+}
+
 /// Builds the reply to a call with several steps, or returns the first error if no step has succeeded.
 fn combine(results: impl Iterator<Item = Result<Answer, Error>>) -> Result<Answer, Error> {
     let mut steps = Vec::with_capacity(results.size_hint().0);
@@ -240,13 +253,14 @@ fn combine(results: impl Iterator<Item = Result<Answer, Error>>) -> Result<Answe
     for result in results {
         match result {
             Ok(Answer::TxnStepped(reply)) => steps.push(reply),
-            failed => {
-                first_error = first_error.or(failed.err());
-                steps.push(v1::TxnStepReply::default());
+            Ok(_) => unreachable!("a step has only one kind of answer"),
+            Err(error) => {
+                steps.push(v1::TxnStepReply { error: Some((&error).into()), ..Default::default() });
+                first_error.get_or_insert(error);
             }
         }
     }
-    match (steps.iter().find_map(|step| step.receipt.clone()), first_error) {
+    match (steps.iter().find_map(|step| step.receipt), first_error) {
         (None, Some(error)) => Err(error),
         (receipt, _) => {
             Ok(Answer::TxnStepped(v1::TxnStepReply { receipt, steps, ..Default::default() }))
