@@ -12,13 +12,12 @@ use annulus_types::Error;
 use crate::capacity::busy_nodes;
 use crate::cluster::{Baseline, Cluster};
 use crate::finding::Finding;
+use crate::groups::GRACE;
 use crate::sample::Sample;
 use crate::{
     clocks, corruption, data, groups, links, nodes, overload, panics, setup, slowness, transactions,
 };
 
-/// A replica may trail its group for this long, and a group may take this long to change its leader.
-pub const GRACE: Duration = Duration::from_secs(1);
 /// The pauses before the further samples of a quick check. The first three add up to the grace period.
 pub const PAUSES: [Duration; 5] = [
     Duration::from_millis(100),

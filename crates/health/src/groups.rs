@@ -10,13 +10,14 @@ use annulus_ring::LeaderZones;
 use annulus_types::GroupId;
 
 use crate::cluster::{Cluster, NodeView, Repair, StatusView};
-use crate::evidence::GRACE;
 use crate::finding::{Finding, Severity, Verdict};
 use crate::sample::{Sample, placement_of};
 use crate::slowness::asks_not_to_lead;
 use crate::text::{commas, name_nodes};
 use crate::{manager_zones, space};
 
+/// A replica may trail its group for this long, and a group may take this long to change its leader.
+pub const GRACE: Duration = Duration::from_secs(1);
 /// Leaderships need some time to return to a node that has started.
 const MIN_UPTIME_MS: u64 = 60_000;
 /// The most shards that a node may lead, as a percentage of those whose preferred leader it is.

@@ -1,4 +1,4 @@
-//! Overload as a fault: all logs sync slowly, while the harness's [`Flood`] sends writes with short deadlines.
+//! Overload as a fault: all logs sync slowly, while the harness's flood sends writes with short deadlines.
 //!
 //! Computing takes no time here, so no load alone can overload a leader. With slow syncs, a write waits for up to two
 //! entries, and many time out. The leaders then refuse calls of the flood and of the other workloads. The fault
@@ -9,7 +9,6 @@ mod tests;
 
 use std::time::Duration;
 
-use annulus_harness::flood::Flood;
 use annulus_runtime::Random;
 use tokio::time::{Instant, timeout};
 
@@ -27,10 +26,6 @@ const PAUSE_MS: Span = Span { min: 2_000, max: 8_000 };
 /// Enough for over 32 open calls on most connections, which makes their callers heavy ones.
 const CALLS_PER_SECOND: u64 = 400;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
-
-pub(crate) fn new_flood() -> Flood {
-    Flood::new("flood/".to_owned())
-}
 
 /// Adds periods of overload to the faults of a finished plan, and changes nothing else in it.
 pub(crate) fn add_to(plan: &mut Plan, random: &Random, active: Duration) {

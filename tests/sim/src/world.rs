@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::Counts;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
 use crate::invariants::merges::Merges;
@@ -39,7 +40,6 @@ use crate::process::Process;
 use crate::routes::{client_host, host_of};
 use crate::trace::Trace;
 use crate::wire::Tap;
-use crate::{Counts, overload};
 
 /// Time allowed for the tasks of a killed process to finish.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -136,7 +136,7 @@ impl World {
             tap: plan.captures_traffic.then(|| Tap::new(clock.clone())),
             net,
             recorder: Recorder::new(clock.clone()),
-            flood: overload::new_flood(),
+            flood: Flood::new("flood/".to_owned()),
             clock,
             trace,
             seen: Mutex::default(),

@@ -2,7 +2,6 @@
 
 use annulus_types::limits::PIPELINE_CALLS;
 use annulus_types::{Error as NodeError, Limit};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::super::*;
@@ -13,14 +12,10 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The calls that fill a pipeline.
 const ROUND: usize = PIPELINE_CALLS - 64;
 
-type Gets = Vec<JoinHandle<Result<crate::Found, Error>>>;
-
-fn spawn_gets(client: &Client, count: usize, deadline: Duration) -> Gets {
-    (0..count).map(|_| tokio::spawn(client.get("k").deadline(deadline).into_future())).collect()
-}
-
-async fn errors_of(gets: Gets) -> Vec<Error> {
-    join_all(gets).await.into_iter().filter_map(|result| result.unwrap().err()).collect()
+/// Sends gets with these deadlines at once, and returns their errors.
+async fn errors_of(client: &Client, deadlines: Vec<Duration>) -> Vec<Error> {
+    let gets = deadlines.into_iter().map(|span| client.get("k").deadline(span).into_future());
+    join_all(gets).await.into_iter().filter_map(Result::err).collect()
 }
 
 fn refusal() -> Action {
@@ -75,12 +70,15 @@ async fn client_does_not_send_more_to_a_group_that_has_just_asked_for_less() {
 async fn renewal_overtakes_a_full_pipeline() {
     let (cluster, client) = started().await;
     cluster.script(2, vec![Action::Delay(SECOND); ROUND]);
-    let flood = spawn_gets(&client, 2 * ROUND, SECOND * 5);
-    sleep(SECOND / 10).await;
-    let start = Instant::now();
-    client.for_renewals().get("lock").await.unwrap();
-    assert!(start.elapsed() < SECOND / 10, "the renewal waited for {:?}", start.elapsed());
-    assert_eq!(errors_of(flood).await, []);
+    let renewal = async {
+        sleep(SECOND / 10).await;
+        let start = Instant::now();
+        client.for_renewals().get("lock").await.unwrap();
+        start.elapsed()
+    };
+    let (errors, waited) = tokio::join!(errors_of(&client, vec![SECOND * 5; 2 * ROUND]), renewal);
+    assert!(waited < SECOND / 10, "the renewal waited for {waited:?}");
+    assert_eq!(errors, []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,14 +86,17 @@ async fn calls_without_enough_time_are_not_sent_but_only_once_one_has_timed_out(
     let (cluster, client) = started().await;
     let step = SECOND * 6 / 10;
     cluster.script(2, vec![Action::Delay(step); 2 * ROUND]);
-    let burst = spawn_gets(&client, 2 * ROUND + 1, step * 8 / 3);
-    assert_eq!(errors_of(burst).await, [], "the last call is served in its remaining 0.4 s");
+    let mut deadlines = vec![step * 8 / 3; 2 * ROUND + 1];
+    assert_eq!(
+        errors_of(&client, deadlines.clone()).await,
+        [],
+        "the last call is served in its remaining 0.4 s"
+    );
 
     cluster.script(2, vec![Action::Delay(step); 3 * ROUND]);
-    let mut flood = spawn_gets(&client, 2 * ROUND + 1, step * 8 / 3);
-    flood.extend(spawn_gets(&client, 1, step / 2));
+    deadlines.push(step / 2);
     let before = cluster.received()[1];
-    let limits: Vec<_> = errors_of(flood).await.iter().map(Error::limit).collect();
+    let limits: Vec<_> = errors_of(&client, deadlines).await.iter().map(Error::limit).collect();
     assert_eq!(limits, [Some(Limit::Pipeline), None]);
     assert_eq!(cluster.received()[1] - before, 2 * ROUND);
 }
