@@ -161,9 +161,9 @@ fn message_states_whether_the_change_was_applied() {
     let overloaded = Error::from(annulus_types::Error::overloaded(Limit::WriteQueue, 20));
     assert_eq!(
         printed(&overloaded),
-        "error: the group's write queue is at its limit of 8192 operations, 32 MiB, or its share of 1/8 of \
-         `memory`; keep fewer writes in flight, or add nodes (Overloaded, endpoints n:1); nothing was applied; wait \
-         22 ms, then try again\n"
+        "error: the group has more writes queued than it can finish in time, or is at its limit of 8192 operations, \
+         32 MiB, or its share of 1/8 of `memory`; keep fewer writes in flight, or add nodes (Overloaded, endpoints \
+         n:1); nothing was applied; wait 22 ms, then try again\n"
     );
     let json = document(&overloaded);
     assert!(
