@@ -8,7 +8,7 @@
 //!   that ends; and
 //! - beyond a minority of any group's voters, so that a handover cannot start a cascade.
 //!
-//! The load delays syncs through the wait for the CPU, so it does not excuse those of a node with CPU time to spare.
+//! The load delays syncs through the wait for the CPU, so those of a node with CPU time to spare always count too.
 //!
 //! Load never ends an honoured mark, or the rate that the handover has restored would bring the leaders back. A mark
 //! for replies that only waits for its hold-off yields to a node that is slow now. One for reads does not, because a
@@ -45,7 +45,7 @@ pub(crate) fn record(
     let cause = request.slow_cause();
     let is_recovering = request.is_recovering;
     let honoured = SlowMark::Honoured { cause, is_recovering };
-    if observed.is_slow(node) || hangs(request) {
+    if observed.is_slow(node) || hangs(request) || (!is_recovering && blames_disk(request)) {
         return observed.set_slow_mark(node, Some(honoured));
     }
     let leads = request.groups.iter().any(|it| it.group != 0 && it.role() == v1::Role::Leader);
@@ -92,6 +92,11 @@ fn hangs(request: &v1::HeartbeatRequest) -> bool {
         || request.sync_us.is_some_and(|sync_us| sync_us >= HUNG_SYNC_US)
 }
 
+/// Whether the mark is for slow syncs on a node that has CPU time to spare.
+fn blames_disk(request: &v1::HeartbeatRequest) -> bool {
+    request.slow_cause() == SlowCause::Unspecified && request.is_cpu_used_up == Some(false)
+}
+
 /// A rebalance does not excuse slow syncs, because the node has already allowed for its wait for the CPU.
 fn is_busy_rebalancing(state: &v1::ManagerState, request: &v1::HeartbeatRequest) -> bool {
     request.is_cpu_used_up()
@@ -121,10 +126,8 @@ fn load_explains(
     request: &v1::HeartbeatRequest,
     now: Now,
 ) -> bool {
-    if request.slow_cause() == SlowCause::Unspecified && request.is_cpu_used_up == Some(false) {
-        return false;
-    }
-    is_busy_rebalancing(state, request) || is_overloaded(state, observed, request, now)
+    !blames_disk(request)
+        && (is_busy_rebalancing(state, request) || is_overloaded(state, observed, request, now))
 }
 
 /// Whether the node is busy, and is either far above its share or no slower than most nodes that should lead.

@@ -46,7 +46,7 @@ fn overload_excuses_slow_syncs_unless_they_hang_or_the_node_has_cpu_time_to_spar
 }
 
 #[test]
-fn slow_syncs_move_leaders_only_off_a_minority_of_the_voters() {
+fn slow_syncs_move_leaders_only_off_a_minority_of_the_voters_unless_the_cpu_is_idle() {
     let mut world = settled();
     world.slow_disks.insert(3);
     pass(&mut world, 10_000);
@@ -56,6 +56,9 @@ fn slow_syncs_move_leaders_only_off_a_minority_of_the_voters() {
         assert_eq!(turn(&mut world), []);
     }
     assert!(!world.observations.is_slow(1) && !world.observations.is_slow(2));
+    world.used_up_cpus.insert(2, false);
+    pass(&mut world, 10_000);
+    assert!(world.observations.is_slow(2));
 }
 
 #[test]
