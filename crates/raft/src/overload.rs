@@ -39,6 +39,7 @@ const MAX_EXPECTED_US: u64 = 500_000;
 /// Whether a node is overloaded. Its groups share one CPU and one disk, so they share this state too.
 #[derive(Debug, Default)]
 pub struct Overload {
+    since_us: AtomicU64,
     until_us: AtomicU64,
 }
 
@@ -50,6 +51,9 @@ impl Overload {
 
     /// Starts or prolongs the overload.
     pub fn note(&self, now_us: u64) {
+        if !self.is_on(now_us) {
+            self.since_us.store(now_us, Ordering::Relaxed);
+        }
         self.until_us.store(now_us + CALM_US, Ordering::Relaxed);
     }
 }
@@ -150,7 +154,9 @@ impl Entries {
             return;
         }
         let is_on = overload.is_on(now_us);
-        if is_on && !self.is_late {
+        let was_predicted =
+            is_on && now_us >= overload.since_us.load(Ordering::Relaxed) + waited_us;
+        if was_predicted && !self.is_late {
             // The prediction was too hopeful, so the capacity has fallen since the best rate was measured.
             self.throughput.best = self.throughput.best.map(|rate| rate / 2.0);
         }
@@ -203,6 +209,16 @@ mod tests {
         entries.time_out(SECOND_US, &overload, 2 * SECOND_US);
         entries.time_out(SECOND_US, &overload, 2 * SECOND_US);
         assert_eq!(entries.predicted_wait(144, 1 << 20), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn timeout_of_an_operation_from_before_the_overload_does_not_lower_the_rate() {
+        let (mut entries, overload) = (Entries::default(), Overload::default());
+        run(&mut entries, 1_000, 0, SECOND_US);
+        entries.start(500, 0, SECOND_US);
+        overload.note(SECOND_US);
+        entries.time_out(2 * SECOND_US, &overload, 2 * SECOND_US);
+        assert_eq!(entries.predicted_wait(0, 0), Duration::from_millis(500));
     }
 
     #[test]
