@@ -307,10 +307,12 @@ impl Inner {
             admitted.map_err(Failure::Reported)?;
         }
         let result = self.send_attempt(call, op, target, limit, attempt).await;
-        if is_mutation {
-            let error =
-                if let Err(Failure::Reported(error)) = &result { Some(error) } else { None };
-            self.throttle.record(flow, error, self.now_us());
+        match &result {
+            Ok(_) if is_mutation => self.throttle.record(flow, None, self.now_us()),
+            Err(Failure::Reported(error)) if is_mutation => {
+                self.throttle.record(flow, Some(error), self.now_us());
+            }
+            _ => {}
         }
         result
     }

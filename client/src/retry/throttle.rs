@@ -56,7 +56,7 @@ impl Throttle {
         Ok(())
     }
 
-    /// Records the end of a write that was sent, with the node's error if it reported one.
+    /// Records a node's answer to a write, with its error if it is one.
     pub(crate) fn record(&self, flow: Flow, error: Option<&Error>, now_us: u64) {
         if let Some(refusal) = error.filter(|error| error.asks_for_less()) {
             let until_us = now_us + THROTTLE_US;

@@ -49,6 +49,12 @@ impl Overload {
         now_us < self.until_us.load(Ordering::Relaxed)
     }
 
+    /// How long the latest overload has lasted.
+    #[must_use]
+    pub fn age_us(&self, now_us: u64) -> u64 {
+        now_us.saturating_sub(self.since_us.load(Ordering::Relaxed))
+    }
+
     /// Starts or prolongs the overload.
     pub fn note(&self, now_us: u64) {
         if !self.is_on(now_us) {
@@ -154,8 +160,7 @@ impl Entries {
             return;
         }
         let is_on = overload.is_on(now_us);
-        let was_predicted =
-            is_on && now_us >= overload.since_us.load(Ordering::Relaxed) + waited_us;
+        let was_predicted = is_on && overload.age_us(now_us) >= waited_us;
         if was_predicted && !self.is_late {
             // The prediction was too hopeful, so the capacity has fallen since the best rate was measured.
             self.throughput.best = self.throughput.best.map(|rate| rate / 2.0);

@@ -17,8 +17,6 @@ use prometheus::{
 };
 use tokio::time::Instant;
 
-use crate::intake::RequestMemory;
-
 const MODES: [&str; 6] = ["write", "linearizable", "strict", "session", "bounded", "any"];
 
 pub(super) struct RequestMetrics {
@@ -108,19 +106,17 @@ pub(super) fn is_fault(error: &Error) -> bool {
 
 /// Whether a node refused a call because it has too much work, unlike a refusal for a rate limit or a locked key.
 fn is_overload(error: &Error) -> bool {
-    // Request memory is named by no variant of `Limit`.
-    *error == RequestMemory::exhausted()
-        || matches!(
-            error.limit(),
-            Some(
-                Limit::ForwardingMemory
-                    | Limit::WriteQueue
-                    | Limit::Transactions
-                    | Limit::ReadQueue
-                    | Limit::ReplyMemory
-                    | Limit::Pipeline
-            )
+    matches!(
+        error.limit(),
+        Some(
+            Limit::ForwardingMemory
+                | Limit::WriteQueue
+                | Limit::Transactions
+                | Limit::ReadQueue
+                | Limit::ReplyMemory
+                | Limit::Pipeline
         )
+    )
 }
 
 impl RequestMetrics {
@@ -179,7 +175,10 @@ impl RequestMetrics {
         if !error.is_some_and(is_fault) {
             series.forwarded.fetch_add(1, Ordering::Relaxed);
         }
-        if error.is_some_and(is_overload) {
+        // Forwarding memory is this node's own limit.
+        if error.is_some_and(|error| {
+            is_overload(error) && error.limit() != Some(Limit::ForwardingMemory)
+        }) {
             series.forwarded_overloads.fetch_add(1, Ordering::Relaxed);
         }
     }

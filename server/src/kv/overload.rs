@@ -28,9 +28,12 @@ const MAX_LIGHT_CALLS: usize = 32;
 const SHORT_RETRY_MS: u32 = 20;
 /// A call with less time may fail on a node that has room, so its refusal says nothing about the load.
 const MIN_USUAL_TIME: Duration = Duration::from_millis(500);
-/// A light caller's transaction must fit three heavy waits into its attempt of about 2 s. Its writes should also get
-/// through the backlog that has built up by the time that overload is detected.
-const WRITE: Allowance = Allowance { heavy_ms: 350, light_ms: 3_000, round_trips: 2 };
+/// A light caller's transaction must fit three heavy waits into its attempt of about 2 s.
+const WRITE: Allowance = Allowance { heavy_ms: 350, light_ms: 900, round_trips: 2 };
+/// A light caller's writes should also get through the backlog that has built up when overload is detected.
+const FIRST_WRITE: Allowance = Allowance { light_ms: 3_000, ..WRITE };
+/// That backlog is gone after this time, if its calls have the default deadline.
+const BACKLOG_US: u64 = 10_000_000;
 /// A transaction waits for three entries in a row, and less time would make them too short to be efficient.
 const TRANSACTION: Allowance = Allowance { heavy_ms: 750, light_ms: 1_000, round_trips: 6 };
 
@@ -156,8 +159,10 @@ impl Gate<'_> {
         weight: Weight,
         remaining: Duration,
     ) -> Result<(), Error> {
+        let is_new = self.serving.host.overload().age_us(self.now_us) < BACKLOG_US;
+        let allowance = if is_new { &FIRST_WRITE } else { &WRITE };
         let verdict =
-            WRITE.judge(group.predicted_wait(unqueued), weight, remaining, self.round_trip);
+            allowance.judge(group.predicted_wait(unqueued), weight, remaining, self.round_trip);
         self.enforce(&verdict, Limit::WriteQueue, weight)
     }
 
@@ -199,7 +204,7 @@ mod tests {
         // These are the times that the Rust client's first attempt leaves.
         assert_eq!(judge(500, Weight::Light, 1_800, 0), Verdict::Admit);
         assert_eq!(judge(500, Weight::Prepare, 810, 0), Verdict::Admit);
-        assert_eq!(judge(3_001, Weight::Light, 60_000, 0), Verdict::Full);
+        assert_eq!(judge(1_000, Weight::Light, 60_000, 0), Verdict::Full);
     }
 
     #[test]
