@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use annulus_types::limits::OVERLOAD_RETRY_MS;
-use annulus_types::{Error, GroupId};
+use annulus_types::{Error, ErrorKind, GroupId, Limit};
 use parking_lot::Mutex;
 
 const COST_PER_WRITE: u64 = 4;
@@ -56,8 +56,11 @@ impl Throttle {
         Ok(())
     }
 
-    /// Records a node's answer to a write, with its error if it is one.
+    /// Records the result of a write, with its error if it is one.
     pub(crate) fn record(&self, flow: Flow, error: Option<&Error>, now_us: u64) {
+        if error.is_some_and(is_unserved) {
+            return;
+        }
         if let Some(refusal) = error.filter(|error| error.asks_for_less()) {
             let until_us = now_us + THROTTLE_US;
             let mut flows = self.flows.lock();
@@ -73,9 +76,15 @@ impl Throttle {
     }
 }
 
+/// Whether a write ran out of time or found the pipeline full. Neither shows that the group has room.
+fn is_unserved(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::DeadlineExceeded { .. })
+        || error.limit() == Some(Limit::Pipeline)
+}
+
 #[cfg(test)]
 mod tests {
-    use annulus_types::{Limit, MayHaveApplied};
+    use annulus_types::MayHaveApplied;
 
     use super::*;
 
@@ -97,6 +106,11 @@ mod tests {
         assert_eq!(admitted((GroupId(2), false), 0), 1_000, "another group is not throttled");
         assert_eq!(admitted((GroupId(1), true), 0), 1_000, "transactions are not throttled");
 
+        let timeout = Error::refused(ErrorKind::DeadlineExceeded { stage: String::new() });
+        for unserved in [timeout, Error::overloaded(Limit::Pipeline, 20)] {
+            throttle.record(BUSY, Some(&unserved), 0);
+            assert_eq!(admitted(BUSY, 0), 0, "{unserved} earns no credit");
+        }
         (0..100).for_each(|_| throttle.record(BUSY, None, 0));
         assert_eq!(admitted(BUSY, THROTTLE_US - 1), 125);
         assert_eq!(admitted(BUSY, THROTTLE_US), 1_000);

@@ -26,8 +26,9 @@ use crate::serving::Serving;
 /// The most open calls that the connection of a light caller has.
 const MAX_LIGHT_CALLS: usize = 32;
 const SHORT_RETRY_MS: u32 = 20;
-/// A call with less time may fail on a node that has room, so its refusal says nothing about the load.
-const MIN_USUAL_TIME: Duration = Duration::from_millis(500);
+/// A call with less time, besides its round trips, may fail on a node that has room. Its refusal says nothing about
+/// the load.
+const MIN_USUAL_MS: u64 = 500;
 /// A light caller's transaction must fit three heavy waits into its attempt of about 2 s.
 const WRITE: Allowance = Allowance { heavy_ms: 350, light_ms: 900, round_trips: 2 };
 /// A light caller's writes should also get through the backlog that has built up when overload is detected.
@@ -84,16 +85,16 @@ impl Allowance {
         remaining: Duration,
         round_trip: Duration,
     ) -> Verdict {
-        let max_wait = |ms| Duration::from_millis(ms) + round_trip * self.round_trips;
-        let is_full = wait > max_wait(self.heavy_ms);
+        let with_distance = |ms| Duration::from_millis(ms) + round_trip * self.round_trips;
+        let is_full = wait > with_distance(self.heavy_ms);
         let fits = match weight {
             Weight::Heavy => !is_full && wait <= remaining * 3 / 5,
-            Weight::Light => wait <= max_wait(self.light_ms) && wait <= remaining * 3 / 5,
+            Weight::Light => wait <= with_distance(self.light_ms) && wait <= remaining * 3 / 5,
             Weight::Prepare => !is_full || wait <= remaining * 3 / 4,
         };
         if fits {
             Verdict::Admit
-        } else if is_full || remaining >= MIN_USUAL_TIME {
+        } else if is_full || remaining >= with_distance(MIN_USUAL_MS) {
             Verdict::Full
         } else {
             Verdict::TooLate
@@ -217,5 +218,14 @@ mod tests {
     #[test]
     fn distance_between_the_nodes_is_not_taken_for_a_queue() {
         assert_eq!(judge(600, Weight::Heavy, 1_800, 150), Verdict::Admit);
+        assert_eq!(judge(400, Weight::Heavy, 600, 200), Verdict::TooLate);
+    }
+
+    #[test]
+    fn first_backlog_delays_a_light_caller_and_refuses_a_heavy_one() {
+        let (wait, remaining) = (Duration::from_millis(2_500), Duration::from_secs(5));
+        let judge = |weight| FIRST_WRITE.judge(wait, weight, remaining, Duration::ZERO);
+        assert_eq!(judge(Weight::Light), Verdict::Admit);
+        assert_eq!(judge(Weight::Heavy), Verdict::Full);
     }
 }
