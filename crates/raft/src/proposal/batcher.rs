@@ -11,6 +11,7 @@
 //!
 //! - Leader with a valid lease: the operation is proposed, unless its deadline passes first (`Overloaded`, not applied).
 //! - Leader without a valid lease: it waits for the lease, a new leader, or its deadline (`NoQuorum`, not applied).
+//!   On an overloaded node, the error is still `Overloaded` for the first second.
 //! - Leader that is held for a backup (`hold`): it waits until the hold ends.
 //! - Not the leader: it fails immediately with `NotLeader` and a leader hint (not applied).
 //! - Distrusted leader: it fails with `NotReady`, or with `NotLeader` if it is already queued (not applied).
@@ -36,6 +37,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_runtime::BootTime;
 use annulus_types::{Error, ErrorKind, Limit, ShardId};
 use annulus_wal::Vote;
 use bytes::Bytes;
@@ -57,6 +59,8 @@ const MIN_PACED_BYTES: usize = 512;
 /// A shorter queue takes any operation, so that small ones cannot keep out a deletion.
 const MIN_BACKLOG_BYTES: usize = 64 << 10;
 
+/// An overloaded node handles heartbeats late, so a lease that has lapsed for no longer than this shows no outage.
+const MAX_LAPSE_US: u64 = 1_000_000;
 const RETRY_MS: u32 = 20;
 
 /// Pauses new proposals until dropped.
@@ -206,7 +210,9 @@ impl Batcher {
 
     /// The error for a call whose deadline has passed before it could start. A valid lease proves a quorum.
     pub(crate) fn late(&self) -> Error {
-        if self.replica.lease.is_valid(self.replica.clock.boot()) {
+        let clock = &self.replica.clock;
+        let lapse_us = if self.overload.is_on(clock.monotonic_us()) { MAX_LAPSE_US } else { 0 };
+        if self.replica.lease.is_valid(BootTime(clock.boot().0.saturating_sub(lapse_us))) {
             return overloaded();
         }
         Error::refused(ErrorKind::NoQuorum)

@@ -3,7 +3,7 @@
 use annulus_types::{Error, ErrorKind, Limit};
 use futures_util::future::join_all;
 
-use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass};
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::weaken::Weakened;
 
 async fn cluster_with_syncs_of(sync_ms: u64) -> TestCluster {
@@ -52,4 +52,18 @@ async fn one_stalled_entry_is_no_overload_and_its_leader_does_not_blame_the_quor
     assert_eq!(errors[0].kind, ErrorKind::OutcomeUnknown);
     assert_eq!(errors[1..], vec![Error::overloaded(Limit::WriteQueue, 20); 9]);
     assert!(!is_overloaded(&cluster));
+}
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_leader_blames_the_quorum_only_a_second_after_its_lease_has_lapsed() {
+    let cluster = cluster_with_syncs_of(0).await;
+    let host = cluster.host(1);
+    host.overload().note(host.env.clock.monotonic_us());
+    for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+        cluster.partition(one, other);
+    }
+    until("the lease has expired", || !cluster.has_lease(1)).await;
+    assert_eq!(offer(&cluster, 1, 60).await, [Error::overloaded(Limit::WriteQueue, 20)]);
+    assert_eq!(offer(&cluster, 1, 1_000).await, [Error::refused(ErrorKind::NoQuorum)]);
+    assert!(is_overloaded(&cluster));
 }
