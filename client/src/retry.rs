@@ -128,6 +128,12 @@ impl Failure {
         matches!(self, Self::NoReply(error) | Self::Reported(error) if error.kind == ErrorKind::Unimplemented)
     }
 
+    /// Whether the group's leader had no room for the call. A node may hit other limits without being the leader.
+    pub(crate) fn is_from_busy_leader(&self) -> bool {
+        let Self::Reported(error) = self else { return false };
+        matches!(error.limit(), Some(Limit::WriteQueue | Limit::Transactions))
+    }
+
     /// Reclassifies the failure for a read-only request, whose outcome is never unknown.
     pub(crate) fn for_read(self) -> Self {
         match self {
@@ -342,8 +348,11 @@ impl Retry {
         }
         let asked_to_wait = Duration::from_millis(u64::from(error.retry_after_ms));
         let is_first_redirect = repaired && !std::mem::replace(&mut self.was_redirected, true);
+        let was_refused = self.last.as_ref().is_some_and(|last| last.kind == ErrorKind::Overloaded);
         match error.kind {
             _ if self.in_doubt() => self.last = Some(error),
+            // The group has a leader, so the refusal still explains a failure.
+            ErrorKind::NotLeader { leader: Some(_) } if repaired && was_refused => {}
             ErrorKind::DeadlineExceeded { .. } => self.timed_out(error),
             ErrorKind::NotLeader { leader: Some(_) } if is_first_redirect => {
                 let stage = "following a redirect".to_owned();

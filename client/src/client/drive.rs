@@ -154,6 +154,10 @@ impl Inner {
         repaired: bool,
         state: &mut CallState,
     ) -> Result<(), Stop> {
+        if state.selector == Selector::Leader && failure.is_from_busy_leader() {
+            // The next node would only redirect the call, and is probably busy too.
+            state.last = None;
+        }
         let (pause, needs_new_writer) =
             match state.retry.after(failure, repaired, self.env.random.u64()) {
                 Step::Fail(error) => return Err(Stop::Failed(error)),

@@ -337,3 +337,16 @@ fn timeout_of_the_last_attempt_does_not_hide_earlier_errors() {
     }
     assert_eq!(retry.give_up().kind, ErrorKind::NoQuorum);
 }
+
+#[test]
+fn redirects_between_refusals_do_not_blame_the_quorum() {
+    let refusal = Error::overloaded(Limit::RequestMemory, 20);
+    let mut retry = Retry::new(Access::WriteWithId, false);
+    for _ in 0..2 {
+        retry.after(Failure::Reported(refusal.clone()), false, 0);
+        retry.after(redirect(), true, 0);
+        assert_eq!(retry.give_up(), refusal);
+    }
+    retry.after(no_leader(), false, 0);
+    assert_eq!(retry.give_up().kind, ErrorKind::NoQuorum);
+}

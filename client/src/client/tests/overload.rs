@@ -34,6 +34,14 @@ async fn refused_write_waits_as_asked_without_holding_its_place_in_the_window() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn refused_write_is_retried_at_the_leader_and_not_through_a_follower() {
+    let (cluster, client) = started().await;
+    cluster.script(2, [refusal(), Action::Reject(NodeError::overloaded(Limit::Transactions, 20))]);
+    client.put("k", "v").await.unwrap();
+    assert_eq!(cluster.received(), [0, 3, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn refused_retry_keeps_its_id_if_an_earlier_attempt_may_have_been_applied() {
     let (cluster, client) = started().await;
     cluster.script(2, [Action::LoseReply]);
