@@ -206,7 +206,7 @@ pub(crate) enum Step {
     Fail(Error),
     /// Retry immediately, because a better target is known.
     AtOnce,
-    /// Try the next node after this pause.
+    /// Try the next node, or a busy leader again, after this pause.
     After(Duration),
     /// The writer expired and no attempt can have been applied. Retry with a new writer after this pause.
     NewWriter(Duration),
@@ -310,8 +310,8 @@ impl Retry {
                 | Failure::Stalled(_)
                 | Failure::Reported(Error { kind: ErrorKind::NoQuorum, .. })
         );
-        if matches!(&failure, Failure::Reported(error) if error.asks_for_less()) {
-            // Only a leader sends this, so any earlier outage is over.
+        if failure.is_from_busy_leader() {
+            // Any earlier outage is over.
             self.saw_outage = false;
         }
         let error = match failure {

@@ -419,7 +419,7 @@ impl RouteCache {
         }
     }
 
-    fn leader_of(&self, group: GroupId) -> Option<NodeId> {
+    pub(crate) fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         match self.leaders.get(&group) {
             Some(learned) => *learned,
             None => self.table.as_ref()?.group(group)?.leader,

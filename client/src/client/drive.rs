@@ -156,7 +156,8 @@ impl Inner {
     ) -> Result<(), Stop> {
         if state.selector == Selector::Leader && failure.is_from_busy_leader() {
             // The next node would only redirect the call, and is probably busy too.
-            state.last = None;
+            let cache = self.cache.lock();
+            state.last.take_if(|last| cache.leader_of(last.group) == Some(last.node));
         }
         let (pause, needs_new_writer) =
             match state.retry.after(failure, repaired, self.env.random.u64()) {

@@ -340,7 +340,7 @@ fn timeout_of_the_last_attempt_does_not_hide_earlier_errors() {
 
 #[test]
 fn redirects_between_refusals_do_not_blame_the_quorum() {
-    let refusal = Error::overloaded(Limit::RequestMemory, 20);
+    let refusal = Error::overloaded(Limit::Pipeline, 20);
     let mut retry = Retry::new(Access::WriteWithId, false);
     for _ in 0..2 {
         retry.after(Failure::Reported(refusal.clone()), false, 0);

@@ -111,6 +111,12 @@ impl Group {
         self.batcher.propose(shard, body, limit).await
     }
 
+    /// Whether this replica leads and has recently heard from a quorum. Otherwise load does not explain its queue.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        self.batcher.has_quorum()
+    }
+
     /// How long the operations that this leader has accepted would take at its best recent rate, with `more` of them.
     #[must_use]
     pub fn predicted_wait(&self, more: usize) -> Duration {

@@ -9,6 +9,7 @@
 //! # Invariants
 //!
 //! - A refused call has not reached the log (W4).
+//! - Only a leader with a quorum refuses, because callers stay at a node that does.
 //! - Calls that end or resolve earlier work are never refused, and neither are the node's own operations.
 
 use std::time::Duration;
@@ -142,7 +143,7 @@ impl Gate<'_> {
         };
         let home = call.token();
         let Some((_, group)) = self.serving.find(home) else { return Ok(()) };
-        if !group.is_leader() {
+        if !group.has_quorum() {
             return Ok(());
         }
         self.check_write(&group, unqueued(&group), weight, remaining)?;

@@ -38,7 +38,7 @@ impl Group {
     ///
     /// # Errors
     /// `NotLeader` on a follower if the read is not strict or no leader responds. On timeout, `NoQuorum`, or
-    /// `Overloaded` if the lease is valid.
+    /// `Overloaded` if the leader [has a quorum](Self::has_quorum).
     pub async fn read_grant(&self, strict: bool, limit: Duration) -> Result<ReadGrant, Error> {
         // Only a redirect makes clients leave a distrusted replica that has handed over its leadership.
         if self.distrusted().is_some() && !self.is_leader() {

@@ -204,16 +204,21 @@ impl Batcher {
             self.wake.notify_one();
         }
         if !refused.is_empty() {
-            refuse(refused, &if closed { self.replica.not_leader() } else { overloaded() });
+            refuse(refused, &if closed { self.replica.not_leader() } else { self.late() });
         }
     }
 
-    /// The error for a call whose deadline has passed before it could start. A valid lease proves a quorum.
-    pub(crate) fn late(&self) -> Error {
+    /// Whether the lease is valid, or has only just lapsed on an overloaded node. This decides errors, never safety.
+    pub(crate) fn has_quorum(&self) -> bool {
         let clock = &self.replica.clock;
         let lapse_us = if self.overload.is_on(clock.monotonic_us()) { MAX_LAPSE_US } else { 0 };
-        if self.replica.lease.is_valid(BootTime(clock.boot().0.saturating_sub(lapse_us))) {
-            return overloaded();
+        self.replica.lease.is_valid(BootTime(clock.boot().0.saturating_sub(lapse_us)))
+    }
+
+    /// The error for a call that found no room or ran out of time. Callers stay at a leader that says `Overloaded`.
+    pub(crate) fn late(&self) -> Error {
+        if self.has_quorum() {
+            return Error::overloaded(Limit::WriteQueue, RETRY_MS);
         }
         Error::refused(ErrorKind::NoQuorum)
     }
@@ -270,10 +275,6 @@ impl Batcher {
             refuse(waiting.into_iter().map(|next| next.answer), &self.replica.not_leader());
         }
     }
-}
-
-fn overloaded() -> Error {
-    Error::overloaded(Limit::WriteQueue, RETRY_MS)
 }
 
 /// Fails operations that cannot wait for a lock any longer.

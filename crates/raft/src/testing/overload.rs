@@ -66,4 +66,10 @@ async fn overloaded_leader_blames_the_quorum_only_a_second_after_its_lease_has_l
     assert_eq!(offer(&cluster, 1, 60).await, [Error::overloaded(Limit::WriteQueue, 20)]);
     assert_eq!(offer(&cluster, 1, 1_000).await, [Error::refused(ErrorKind::NoQuorum)]);
     assert!(is_overloaded(&cluster));
+
+    // A caller that was told `Overloaded` by the full queue would not look for a new leader.
+    let flood = (0..10_000).map(|number| cluster.propose(1, "x", number, ms(60)));
+    for result in join_all(flood).await {
+        assert_eq!(result.err(), Some(Error::refused(ErrorKind::NoQuorum)));
+    }
 }

@@ -49,7 +49,7 @@ impl Serving {
         self.check_lease(context, home, lease).await?;
         let Routed { group, pending, .. } = self.route(write)?;
         if let Some(gate) = self.overload_gate()
-            && group.is_leader()
+            && group.has_quorum()
         {
             gate.check_transaction(context.weight, context.remaining())?;
         }

@@ -143,7 +143,9 @@ impl Serving {
             && let Some(gate) = self.overload_gate()
         {
             let (_, group) = self.locate(*token)?;
-            gate.check_write(&group, 0, Weight::Prepare, until(deadline))?;
+            if group.has_quorum() {
+                gate.check_write(&group, 0, Weight::Prepare, until(deadline))?;
+            }
         }
         let first = write(&steps[0], &request.operation);
         if request.further.is_empty() {
