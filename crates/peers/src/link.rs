@@ -229,10 +229,14 @@ impl Link {
         *self.clock_offset_ms.lock()
     }
 
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.broken.load(Ordering::Relaxed)
+    }
+
     /// Returns whether the peer may have failed. An idle link pings too rarely to rule that out.
     pub(crate) fn is_suspected(&self, now: BootTime) -> bool {
         let last = BootTime(self.last_pong.load(Ordering::Relaxed));
-        self.broken.load(Ordering::Relaxed)
+        self.is_disconnected()
             || self.is_idle.load(Ordering::Relaxed)
             || now.since(last) > self.options.timing.ping * 3
     }

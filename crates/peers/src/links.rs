@@ -158,6 +158,12 @@ impl Links {
         link.is_some_and(|link| link.is_suspected(now))
     }
 
+    /// Returns whether the connection to `node` has ended or failed. Unlike missing pings, load cannot explain that.
+    #[must_use]
+    pub fn is_disconnected(&self, node: NodeId) -> bool {
+        self.links.lock().get(&node).is_some_and(|link| link.is_disconnected())
+    }
+
     /// Returns the longest round-trip time to any peer that is not suspected to be down, capped at `timing.lease`.
     #[must_use]
     pub fn round_trip(&self) -> Duration {

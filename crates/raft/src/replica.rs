@@ -10,6 +10,7 @@ pub(crate) mod disk_space;
 mod freshness;
 mod health;
 mod members;
+mod patience;
 mod progress;
 mod promises;
 mod receivers;
@@ -37,6 +38,7 @@ use crate::replica::promises::Promises;
 use crate::replica::retries::SnapshotRetries;
 
 pub(crate) use checkpoints::Checkpoints;
+pub(crate) use patience::Patience;
 pub(crate) use progress::AppliedAt;
 pub(crate) use receivers::Receivers;
 pub(crate) use retries::FailedAt;
@@ -54,6 +56,7 @@ pub(crate) struct ReplicaState {
     pub(crate) clock: Clock,
     pub(crate) lease: LeaderLease,
     pub(crate) promises: Promises,
+    pub(crate) patience: Patience,
     pub(crate) members: Members,
     pub(crate) progress: Progress,
     pub(crate) appends: Appends,
@@ -101,7 +104,8 @@ impl ReplicaState {
         Self {
             group,
             me,
-            promises: Promises::new(clock.clone(), quarantine),
+            promises: Promises::new(clock.clone(), promise_duration, quarantine),
+            patience: Patience::default(),
             timed_at_us: AtomicU64::new(clock.monotonic_us()),
             time_offset_ms: AtomicU64::new((clock.monotonic_us() / 1000).wrapping_neg()),
             clock,

@@ -16,7 +16,7 @@ use crate::lease::{LeaderLease, LeaseState, LeaseTiming};
 use crate::machine::Machine;
 use crate::metrics::traffic::Meter;
 use crate::registry::Registry;
-use crate::replica::ReplicaState;
+use crate::replica::{Patience, ReplicaState};
 use crate::snapshot::rebuild::load_or_rebuild;
 use crate::storage::log_store::{LogStore, completion};
 use crate::storage::long_work::LongWork;
@@ -35,6 +35,7 @@ pub(super) struct Loader {
     pub(super) registry: Arc<Registry>,
     pub(super) long_work: Option<Arc<LongWork>>,
     pub(super) meter: Arc<Meter>,
+    pub(super) patience: Patience,
     pub(super) weaken: Weakened,
 }
 
@@ -78,6 +79,7 @@ impl Loader {
             quarantined,
         );
         replica.campaigns_first = campaigns;
+        replica.patience = self.patience.clone();
         let replica = Arc::new(replica.with_meter(Arc::clone(&self.meter)));
         let base = state
             .membership

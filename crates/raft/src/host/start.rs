@@ -28,6 +28,7 @@ use crate::metrics::syncs::SyncMeter;
 use crate::metrics::traffic::Meter;
 use crate::proposal::batcher::queue::QueueBudget;
 use crate::registry::Registry;
+use crate::replica::Patience;
 use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
 use crate::storage::children::Children;
@@ -117,6 +118,8 @@ impl Host {
     ) -> Self {
         let (registry, meter) = (Arc::new(Registry::default()), Arc::new(Meter::default()));
         let (links, registry) = (|| Arc::clone(links), || Arc::clone(&registry));
+        let overload = Arc::default();
+        let pacer = Arc::clone(&stores.snapshots.pacer);
         let loader = Arc::new(Loader {
             env: env.clone(),
             options: Arc::clone(&options),
@@ -124,6 +127,7 @@ impl Host {
             registry: registry(),
             long_work: (env.blocking == Blocking::Aside).then(|| Arc::new(LongWork::new())),
             meter: Arc::clone(&meter),
+            patience: Patience { overload: Arc::clone(&overload), pacer },
             weaken,
         });
         let disk_limits = Arc::new(DiskLimits {
@@ -161,7 +165,7 @@ impl Host {
                 registry: registry(),
                 loader: Arc::clone(&loader),
                 queue_budget: Arc::new(QueueBudget::new(options.queue_bytes)),
-                overload: Arc::default(),
+                overload,
                 leader_changes: Arc::default(),
                 weaken,
             },

@@ -11,7 +11,7 @@
 //!
 //! - Leader with a valid lease: the operation is proposed, unless its deadline passes first (`Overloaded`, not applied).
 //! - Leader without a valid lease: it waits for the lease, a new leader, or its deadline (`NoQuorum`, not applied).
-//!   On an overloaded node, the error is still `Overloaded` for the first second.
+//!   On a busy node, the error is still `Overloaded` for the first two seconds.
 //! - Leader that is held for a backup (`hold`): it waits until the hold ends.
 //! - Not the leader: it fails immediately with `NotLeader` and a leader hint (not applied).
 //! - Distrusted leader: it fails with `NotReady`, or with `NotLeader` if it is already queued (not applied).
@@ -37,7 +37,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_runtime::BootTime;
 use annulus_types::{Error, ErrorKind, Limit, ShardId};
 use annulus_wal::Vote;
 use bytes::Bytes;
@@ -59,8 +58,6 @@ const MIN_PACED_BYTES: usize = 512;
 /// A shorter queue takes any operation, so that small ones cannot keep out a deletion.
 const MIN_BACKLOG_BYTES: usize = 64 << 10;
 
-/// An overloaded node handles heartbeats late, so a lease that has lapsed for no longer than this shows no outage.
-const MAX_LAPSE_US: u64 = 1_000_000;
 const RETRY_MS: u32 = 20;
 
 /// Pauses new proposals until dropped.
@@ -208,11 +205,9 @@ impl Batcher {
         }
     }
 
-    /// Whether the lease is valid, or has only just lapsed on an overloaded node. This decides errors, never safety.
+    /// Whether the lease is valid, or has only just lapsed on a busy node. This decides errors, never safety.
     pub(crate) fn has_quorum(&self) -> bool {
-        let clock = &self.replica.clock;
-        let lapse_us = if self.overload.is_on(clock.monotonic_us()) { MAX_LAPSE_US } else { 0 };
-        self.replica.lease.is_valid(BootTime(clock.boot().0.saturating_sub(lapse_us)))
+        self.replica.holds_patiently(|now| self.replica.lease.is_valid(now))
     }
 
     /// The error for a call that found no room or ran out of time. Callers stay at a leader that says `Overloaded`.

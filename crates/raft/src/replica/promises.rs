@@ -21,6 +21,10 @@ const MAX_ELECTION_WAIT: Duration = Duration::from_secs(3);
 pub(crate) struct LeaderContact {
     pub(crate) at: BootTime,
     pub(crate) vote: Vote,
+    /// The first message since the last gap of more than `timing.lease`.
+    resumed_at: BootTime,
+    /// The last message that came after two leases without such a gap.
+    pub(super) steady_at: Option<BootTime>,
 }
 
 /// The last saved vote, and the pending vote requests of leadership transfers that may replace it.
@@ -54,6 +58,7 @@ impl Drop for PendingTransfer<'_> {
 #[derive(Debug)]
 pub(crate) struct Promises {
     clock: Clock,
+    lease: Duration,
     last_contact: Mutex<Option<LeaderContact>>,
     resigned: Mutex<Option<Vote>>,
     votes: Mutex<Votes>,
@@ -65,10 +70,11 @@ pub(crate) struct Promises {
 
 impl Promises {
     /// `quarantine` is how long from now the replica abstains from elections.
-    pub(super) fn new(clock: Clock, quarantine: Duration) -> Self {
+    pub(super) fn new(clock: Clock, lease: Duration, quarantine: Duration) -> Self {
         let quarantine_until = clock.boot().plus(quarantine);
         Self {
             clock,
+            lease,
             last_contact: Mutex::default(),
             resigned: Mutex::default(),
             votes: Mutex::default(),
@@ -83,7 +89,12 @@ impl Promises {
     }
 
     pub(crate) fn record_leader_contact(&self, vote: Vote) {
-        *self.last_contact.lock() = Some(LeaderContact { at: self.clock.boot(), vote });
+        let (mut contact, at) = (self.last_contact.lock(), self.clock.boot());
+        let recent = contact.filter(|last| at.since(last.at) <= self.lease);
+        let resumed_at = recent.map_or(at, |last| last.resumed_at);
+        let is_steady = at.since(resumed_at) > self.lease * 2;
+        let steady_at = if is_steady { Some(at) } else { contact.and_then(|last| last.steady_at) };
+        *contact = Some(LeaderContact { at, vote, resumed_at, steady_at });
     }
 
     pub(crate) fn leader_resigned(&self, vote: Vote) {
@@ -185,7 +196,7 @@ mod tests {
     #[test]
     fn transfer_overrides_only_the_vote_promise_to_the_leader_that_started_it() {
         let clock = Clock::real();
-        let promises = Promises::new(clock.clone(), Duration::ZERO);
+        let promises = Promises::new(clock.clone(), Duration::ZERO, Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
         let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
         let is_admitted = || promises.admit_transfer(wanted, asking).is_some();
@@ -201,7 +212,7 @@ mod tests {
     #[test]
     fn pending_transfer_blocks_confirming_heartbeats_of_a_leader_it_could_depose() {
         let clock = Clock::real();
-        let promises = Promises::new(clock.clone(), Duration::ZERO);
+        let promises = Promises::new(clock.clone(), Duration::ZERO, Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
         let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
         save(asking);
@@ -217,5 +228,25 @@ mod tests {
         let winner = vote(6, 2, true);
         save(winner);
         assert!(promises.may_confirm(winner), "the transfer's own winner is confirmed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bursts_of_a_leader_without_a_quorum_are_no_steady_contact() {
+        let (clock, step) = (Clock::simulated(1_000, 0), Duration::from_millis(100));
+        let promises = Promises::new(clock.clone(), step * 6, Duration::ZERO);
+        let send = async |heartbeats| {
+            for _ in 0..heartbeats {
+                tokio::time::advance(step).await;
+                promises.record_leader_contact(Vote::default());
+            }
+            promises.last_contact().unwrap().steady_at
+        };
+        let steady_at = send(20).await;
+        assert_eq!(steady_at, Some(clock.boot()));
+        for _ in 0..5 {
+            tokio::time::advance(step * 12).await;
+            assert_eq!(send(7).await, steady_at);
+        }
+        assert_eq!(send(7).await, Some(clock.boot()));
     }
 }

@@ -2,8 +2,10 @@
 
 use annulus_types::{Error, ErrorKind, Limit};
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
+use crate::testing::support::node::Crash;
 use crate::weaken::Weakened;
 
 async fn cluster_with_syncs_of(sync_ms: u64) -> TestCluster {
@@ -55,7 +57,7 @@ async fn one_stalled_entry_is_no_overload_and_its_leader_does_not_blame_the_quor
 }
 
 #[tokio::test(start_paused = true)]
-async fn overloaded_leader_blames_the_quorum_only_a_second_after_its_lease_has_lapsed() {
+async fn overloaded_leader_blames_the_quorum_only_two_seconds_after_its_lease_has_lapsed() {
     let cluster = cluster_with_syncs_of(0).await;
     let host = cluster.host(1);
     host.overload().note(host.env.clock.monotonic_us());
@@ -64,7 +66,7 @@ async fn overloaded_leader_blames_the_quorum_only_a_second_after_its_lease_has_l
     }
     until("the lease has expired", || !cluster.has_lease(1)).await;
     assert_eq!(offer(&cluster, 1, 60).await, [Error::overloaded(Limit::WriteQueue, 20)]);
-    assert_eq!(offer(&cluster, 1, 1_000).await, [Error::refused(ErrorKind::NoQuorum)]);
+    assert_eq!(offer(&cluster, 1, 2_000).await, [Error::refused(ErrorKind::NoQuorum)]);
     assert!(is_overloaded(&cluster));
 
     // A caller that was told `Overloaded` by the full queue would not look for a new leader.
@@ -72,4 +74,44 @@ async fn overloaded_leader_blames_the_quorum_only_a_second_after_its_lease_has_l
     for result in join_all(flood).await {
         assert_eq!(result.err(), Some(Error::refused(ErrorKind::NoQuorum)));
     }
+}
+
+/// Overloads these nodes, once the followers have been in steady contact with node 1.
+async fn cluster_with_busy(nodes: &[u32]) -> TestCluster {
+    let cluster = cluster_with_syncs_of(0).await;
+    pass(ms(2_000)).await;
+    for host in nodes.iter().map(|node| cluster.host(*node)) {
+        host.overload().note(host.env.clock.monotonic_us());
+    }
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_busy_follower_delays_the_election_by_two_seconds() {
+    let cluster = cluster_with_busy(&[3]).await;
+    cluster.partition(1, 2);
+    cluster.partition(1, 3);
+    let cut = Instant::now();
+    cluster.leader_among(&[2, 3]).await;
+    assert!((ms(2_400)..ms(3_200)).contains(&cut.elapsed()), "{:?}", cut.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_followers_replace_a_killed_leader_as_fast_as_idle_ones() {
+    let mut cluster = cluster_with_busy(&[2, 3]).await;
+    cluster.stop(1, Crash::Kill).await;
+    let died = Instant::now();
+    cluster.leader_among(&[2, 3]).await;
+    assert!(died.elapsed() < ms(900), "{:?}", died.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_leader_without_replies_goes_on_sending() {
+    let cluster = cluster_with_busy(&[1]).await;
+    cluster.silence(2, 1);
+    cluster.silence(3, 1);
+    pass(ms(2_000)).await;
+    assert!(!cluster.has_lease(1), "the lease is not extended");
+    assert!(!cluster.leads(2) && !cluster.leads(3));
+    cluster.leader_among(&[2, 3]).await;
 }

@@ -11,7 +11,7 @@
 //!   openraft has stopped waiting.
 //! - A leader that hears from no quorum pauses sending (R1 a).
 //! - For one lease after a restart no vote or pre-vote request is sent, except for a leadership transfer (N3).
-//! - No pre-vote is requested while an election waits for slow disks, and a late vote still counts.
+//! - No pre-vote is requested while a leader may be busy or an election waits for slow disks. A late vote still counts.
 //! - Entries that a follower got with its initial snapshot are trimmed from its frames (`seed`).
 //! - A request without entries, which only carries the commit index, waits up to [`COMMIT_DELAY`] for the next request.
 //!   That request supersedes it, and its reply covers both.
@@ -186,8 +186,7 @@ impl RpcSender {
 
     /// Sends one append frame after recording its commit index. The reply to a heartbeat extends the lease.
     fn append(&self, mut request: AppendRequest, stream: u64) -> Result<Sent, Rpc> {
-        let now = self.replica.clock.boot();
-        if !self.replica.lease.may_send(now) {
+        if !self.replica.holds_patiently(|now| self.replica.lease.may_send(now)) {
             return Err(unreachable(LinkError::Down));
         }
         if !self.heartbeat && self.replica.receivers.take_interruption(self.target) {
@@ -489,7 +488,8 @@ impl NetVote<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Rpc> {
-        if self.factory.replica.promises.awaits_election() {
+        let NetworkFactory { replica, links, .. } = &self.factory;
+        if replica.promises.awaits_election() || replica.awaits_busy_leader(links) {
             return Err(unreachable(LinkError::Down));
         }
         self.ask_vote(rpc, true, option.hard_ttl()).await
