@@ -5,7 +5,7 @@
 //!   campaigns earlier: `timing.lease` after the last accepted leader frame, plus 50 ms per lower-id rival. It retries
 //!   every 50 ms until it accepts a leader's frame. After saving any vote it pauses for 300 ms, so that candidates do
 //!   not keep outbidding each other's terms. Both delays grow on slow links. openraft's current leader is not
-//!   consulted, because openraft keeps naming a dead one.
+//!   consulted, because openraft keeps naming a dead one. A busy node holds these pre-votes back (`replica::patience`).
 //! - *First elections*. After a split, the child's replica on the leader's node campaigns in the same way, at once.
 //! - *Links*. Failure detection needs frequent pings, so links to the nodes that share a group never become idle.
 //! - *Backoff*. openraft waits up to a second before it retries an unreachable follower. When a link comes up, leaders

@@ -207,7 +207,7 @@ impl Batcher {
 
     /// Whether the lease is valid, or has only just lapsed on a busy node. This decides errors, never safety.
     pub(crate) fn has_quorum(&self) -> bool {
-        self.replica.holds_patiently(|now| self.replica.lease.is_valid(now))
+        self.replica.lease.is_valid(self.replica.patient_time())
     }
 
     /// The error for a call that found no room or ran out of time. Callers stay at a leader that says `Overloaded`.

@@ -29,11 +29,15 @@ impl ReplicaState {
         overload.is_on(self.clock.monotonic_us()) || pacer.is_tight()
     }
 
-    /// Whether `holds` is true of the present, or on a busy node of the time [`EXTRA_WAIT`] ago.
-    pub(crate) fn holds_patiently(&self, holds: impl Fn(BootTime) -> bool) -> bool {
-        let now = self.clock.boot();
-        let earlier = BootTime(now.0.saturating_sub(EXTRA_WAIT.as_micros() as u64));
-        holds(now) || (self.is_busy() && holds(earlier))
+    /// The time at which a leader judges its quorum: now, or [`EXTRA_WAIT`] ago on a busy node.
+    pub(crate) fn patient_time(&self) -> BootTime {
+        let extra = if self.is_busy() { EXTRA_WAIT } else { Duration::ZERO };
+        BootTime(self.clock.boot().0.saturating_sub(extra.as_micros() as u64))
+    }
+
+    /// Whether a frame may be sent now (R1 a).
+    pub(crate) fn may_send(&self) -> bool {
+        self.lease.may_send(self.patient_time())
     }
 
     /// Whether load may explain the leader's silence. The replica then neither requests nor grants a pre-vote.

@@ -106,12 +106,17 @@ async fn busy_followers_replace_a_killed_leader_as_fast_as_idle_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn busy_leader_without_replies_goes_on_sending() {
+async fn busy_leader_without_a_quorum_pauses_two_seconds_later_and_for_two_leases() {
     let cluster = cluster_with_busy(&[1]).await;
-    cluster.silence(2, 1);
-    cluster.silence(3, 1);
-    pass(ms(2_000)).await;
-    assert!(!cluster.has_lease(1), "the lease is not extended");
-    assert!(!cluster.leads(2) && !cluster.leads(3));
-    cluster.leader_among(&[2, 3]).await;
+    for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+        cluster.partition(one, other);
+    }
+    let (cut, leader) = (Instant::now(), cluster.group(1));
+    until("the lease has expired", || !cluster.has_lease(1)).await;
+    assert!(cut.elapsed() < ms(600), "the lease is not extended");
+    until("the leader pauses", || !leader.replica.may_send()).await;
+    assert!((ms(2_400)..ms(2_700)).contains(&cut.elapsed()), "{:?}", cut.elapsed());
+    let paused = Instant::now();
+    until("the leader sends again", || leader.replica.may_send()).await;
+    assert!(paused.elapsed() > ms(1_100), "{:?}", paused.elapsed());
 }

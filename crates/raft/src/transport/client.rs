@@ -186,7 +186,7 @@ impl RpcSender {
 
     /// Sends one append frame after recording its commit index. The reply to a heartbeat extends the lease.
     fn append(&self, mut request: AppendRequest, stream: u64) -> Result<Sent, Rpc> {
-        if !self.replica.holds_patiently(|now| self.replica.lease.may_send(now)) {
+        if !self.replica.may_send() {
             return Err(unreachable(LinkError::Down));
         }
         if !self.heartbeat && self.replica.receivers.take_interruption(self.target) {

@@ -185,7 +185,7 @@ pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) ->
     if request.pre && group.replica.promises.awaits_election() {
         return refused("the replica is waiting for the result of an election");
     }
-    if request.pre && !request.transfer && group.replica.awaits_busy_leader(&group.links) {
+    if request.pre && group.replica.awaits_busy_leader(&group.links) {
         return refused("the node is busy, so the replica waits longer for its leader");
     }
     let Ok(vote) = vote_from_wire(request.vote) else { return refused("malformed vote") };

@@ -191,7 +191,7 @@ impl SnapshotSender {
         &self,
         parts: impl Stream<Item = v1::SnapshotPart> + Send + 'static,
     ) -> Result<v1::SnapshotReply, SendError> {
-        if !self.replica.lease.may_send(self.replica.clock.boot()) {
+        if !self.replica.may_send() {
             return Err(SendError::Silent);
         }
         let channel = self.links.dial(self.node).await.ok_or(SendError::Down)?;
@@ -266,7 +266,7 @@ impl Parts {
     /// The next part, or `None` at the end or on failure. The receiver detects a failure by the missing data.
     async fn next(mut self) -> Option<(v1::SnapshotPart, Self)> {
         let part = self.read().await?;
-        let may_send = self.replica.lease.may_send(self.replica.clock.boot());
+        let may_send = self.replica.may_send();
         may_send.then_some((v1::SnapshotPart { part: Some(part) }, self))
     }
 
