@@ -120,3 +120,13 @@ async fn busy_leader_without_a_quorum_pauses_two_seconds_later_and_for_two_lease
     until("the leader sends again", || leader.replica.may_send()).await;
     assert!(paused.elapsed() > ms(1_100), "{:?}", paused.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn busy_leader_without_replies_goes_on_sending() {
+    let cluster = cluster_with_busy(&[1]).await;
+    cluster.silence(2, 1);
+    cluster.silence(3, 1);
+    pass(ms(2_000)).await;
+    assert!(!cluster.leads(2) && !cluster.leads(3));
+    cluster.leader_among(&[2, 3]).await;
+}
