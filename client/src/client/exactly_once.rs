@@ -29,33 +29,39 @@ use crate::retry::{Access, Failure, Retry, TimeBudget};
 use crate::routes::{Selector, Target};
 use crate::writers::{Admission, Fate, Ticket, Writers};
 
-/// A client's writers (its deduplication sessions with shards), and a notification for calls that wait for one.
+/// A client's writers (its deduplication sessions with shards), and notifications for calls that wait for one.
 #[derive(Debug, Default)]
 pub(super) struct WriterPool {
     writers: Mutex<Writers>,
-    changed: Notify,
+    /// Few shards share each of these, because thousands of calls may wait while others finish.
+    changed: [Notify; 32],
 }
 
 impl WriterPool {
+    fn changed(&self, shard: ShardId) -> &Notify {
+        &self.changed[(shard.0 % self.changed.len() as u64) as usize]
+    }
+
     pub(super) fn take_idle(&self) -> Vec<(Token, Revision)> {
         self.writers.lock().take_idle()
     }
 
     fn opened(&self, asked: ShardId, opened: ShardId, id: Revision, token: Token) -> Ticket {
         let ticket = self.writers.lock().opened(asked, opened, id, token);
-        self.changed.notify_waiters();
+        self.changed(asked).notify_waiters();
+        self.changed(opened).notify_waiters();
         ticket
     }
 
     fn not_opened(&self, shard: ShardId) {
         self.writers.lock().not_opened(shard);
-        self.changed.notify_waiters();
+        self.changed(shard).notify_waiters();
     }
 
     fn finish(&self, ticket: &Ticket, fate: Fate) {
         let lets_others_go = self.writers.lock().finish(ticket, fate);
         if lets_others_go {
-            self.changed.notify_waiters();
+            self.changed(ticket.shard).notify_waiters();
         }
     }
 }
@@ -151,7 +157,7 @@ impl Inner {
                 Err(failure) => (failure, false),
                 Ok(target) => {
                     // Subscribe before checking, so that no change is missed.
-                    let changed = self.writer_pool.changed.notified();
+                    let changed = self.writer_pool.changed(target.shard).notified();
                     let admission = self.writer_pool.writers.lock().admit(target.shard);
                     match admission {
                         Admission::Go(ticket) => {
@@ -256,5 +262,27 @@ impl Inner {
         guard.fate = Fate::InDoubt;
         let error = Error::from(error);
         Err(Error { op: Some(id), ..error })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn writer_wakes_the_calls_of_its_own_shard_and_of_the_one_that_was_asked() {
+        let pool = WriterPool::default();
+        let woken_by = |change: &dyn Fn()| {
+            let waiting = [1, 2, 3].map(|shard| pool.changed(ShardId(shard)).notified());
+            change();
+            waiting.map(|changed| changed.now_or_never().is_some())
+        };
+        let open = |asked| pool.opened(ShardId(asked), ShardId(2), Revision(1), Token(0));
+        assert_eq!(woken_by(&|| _ = open(1)), [true, true, false]);
+        let ticket = open(2);
+        assert_eq!(woken_by(&|| pool.finish(&ticket, Fate::Settled)), [false, true, false]);
+        assert_eq!(woken_by(&|| pool.not_opened(ShardId(3))), [false, false, true]);
     }
 }
