@@ -25,6 +25,7 @@ use crate::entry::{ControlEntry, Decoded};
 use crate::group::members::{MemberView, MembershipView};
 use crate::lease::LeaseState;
 use crate::machine::Machine;
+use crate::overload::Backlog;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::{Proposal, Proposed, refuse};
 use crate::replica::ReplicaState;
@@ -117,10 +118,10 @@ impl Group {
         self.batcher.has_quorum()
     }
 
-    /// How long the operations that this leader has accepted would take at its best recent rate, with `more` of them.
+    /// The operations that this leader has accepted, with `more` of them.
     #[must_use]
-    pub fn predicted_wait(&self, more: usize) -> Duration {
-        self.batcher.predicted_wait(more)
+    pub fn backlog(&self, more: usize) -> Backlog {
+        self.batcher.backlog(more)
     }
 
     /// Asks the state machine again whether the parked operations must wait. This also happens after every entry.

@@ -105,6 +105,15 @@ impl Throughput {
     }
 }
 
+/// The work that a leader has accepted, and has yet to apply.
+#[derive(Clone, Copy, Debug)]
+pub struct Backlog {
+    /// The number of operations. A large one counts several times.
+    pub work: usize,
+    /// How long they take at the best recent rate.
+    pub wait: Duration,
+}
+
 /// The entries of one group, as far as they show overload.
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
@@ -171,10 +180,11 @@ impl Entries {
         }
     }
 
-    /// The time until the entry in flight and this many queued operations have been applied.
-    pub(crate) fn predicted_wait(&self, operations: usize, bytes: usize) -> Duration {
+    /// The entry in flight and this many queued operations.
+    pub(crate) fn backlog(&self, operations: usize, bytes: usize) -> Backlog {
         let in_flight = self.in_flight.map_or(0, |(work, _)| work);
-        self.throughput.time_for(in_flight + operations + bytes / BYTES_PER_WORK)
+        let work = in_flight + operations + bytes / BYTES_PER_WORK;
+        Backlog { work, wait: self.throughput.time_for(work) }
     }
 }
 
@@ -209,11 +219,12 @@ mod tests {
         let (mut entries, overload) = (Entries::default(), Overload::default());
         run(&mut entries, 1_000, 0, SECOND_US);
         entries.start(100, 0, SECOND_US);
-        assert_eq!(entries.predicted_wait(144, 1 << 20), Duration::from_millis(500));
+        assert_eq!(entries.backlog(144, 1 << 20).work, 500);
+        assert_eq!(entries.backlog(144, 1 << 20).wait, Duration::from_millis(500));
         overload.note(SECOND_US);
         entries.time_out(SECOND_US, &overload, 2 * SECOND_US);
         entries.time_out(SECOND_US, &overload, 2 * SECOND_US);
-        assert_eq!(entries.predicted_wait(144, 1 << 20), Duration::from_secs(1));
+        assert_eq!(entries.backlog(144, 1 << 20).wait, Duration::from_secs(1));
     }
 
     #[test]
@@ -223,7 +234,7 @@ mod tests {
         entries.start(500, 0, SECOND_US);
         overload.note(SECOND_US);
         entries.time_out(2 * SECOND_US, &overload, 2 * SECOND_US);
-        assert_eq!(entries.predicted_wait(0, 0), Duration::from_millis(500));
+        assert_eq!(entries.backlog(0, 0).wait, Duration::from_millis(500));
     }
 
     #[test]

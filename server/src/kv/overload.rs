@@ -1,7 +1,7 @@
 //! Refuses the writes that an [overloaded](annulus_raft::Overload) node cannot finish in time.
 //!
 //! A write is refused if its group's queue would take too long, and a transaction also if the node's running
-//! transactions would. The limits leave most of a call's time spare, because the predictions use the best recent rates.
+//! transactions would. The limits leave much of a call's time spare, because the predictions use the best recent rates.
 //! A *light* caller, whose connection has few open calls, may wait longer than a *heavy* one, so it still finds room.
 //!
 //! The check comes before validation and encoding, because a node may refuse ten calls for each one that it serves.
@@ -32,8 +32,13 @@ const SHORT_RETRY_MS: u32 = 20;
 const MIN_USUAL_MS: u64 = 500;
 /// A light caller's transaction must fit three heavy waits into its attempt of about 2 s.
 const WRITE: Allowance = Allowance { heavy_ms: 350, light_ms: 900, round_trips: 2 };
+/// Every entry has a fixed cost. If that used up half of the allowance, each entry would be shorter than the one before,
+/// and the rate would fall with it. A short backlog may therefore take longer.
+const SLOW_WRITE: Allowance = Allowance { heavy_ms: 800, light_ms: 1_000, ..WRITE };
+/// Below this much work, the fixed cost dominates the CPU time of two entries.
+const SHORT_BACKLOG: usize = 384;
 /// A light caller's writes should also get through the backlog that has built up when overload is detected.
-const FIRST_WRITE: Allowance = Allowance { light_ms: 3_000, ..WRITE };
+const FIRST_LIGHT_MS: u64 = 3_000;
 /// That backlog is gone after this time, if its calls have the default deadline.
 const BACKLOG_US: u64 = 10_000_000;
 /// A transaction waits for three entries in a row, and less time would make them too short to be efficient.
@@ -79,6 +84,15 @@ enum Verdict {
 }
 
 impl Allowance {
+    fn for_write(work: usize, weight: Weight, overload_age_us: u64) -> Self {
+        let is_short = work < SHORT_BACKLOG && weight != Weight::Prepare;
+        let mut allowance = if is_short { SLOW_WRITE } else { WRITE };
+        if overload_age_us < BACKLOG_US {
+            allowance.light_ms = FIRST_LIGHT_MS;
+        }
+        allowance
+    }
+
     fn judge(
         &self,
         wait: Duration,
@@ -161,10 +175,10 @@ impl Gate<'_> {
         weight: Weight,
         remaining: Duration,
     ) -> Result<(), Error> {
-        let is_new = self.serving.host.overload().age_us(self.now_us) < BACKLOG_US;
-        let allowance = if is_new { &FIRST_WRITE } else { &WRITE };
-        let verdict =
-            allowance.judge(group.predicted_wait(unqueued), weight, remaining, self.round_trip);
+        let backlog = group.backlog(unqueued);
+        let age_us = self.serving.host.overload().age_us(self.now_us);
+        let allowance = Allowance::for_write(backlog.work, weight, age_us);
+        let verdict = allowance.judge(backlog.wait, weight, remaining, self.round_trip);
         self.enforce(&verdict, Limit::WriteQueue, weight)
     }
 
@@ -194,9 +208,24 @@ impl Gate<'_> {
 mod tests {
     use super::*;
 
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
     fn judge(wait_ms: u64, weight: Weight, remaining_ms: u64, round_trip_ms: u64) -> Verdict {
-        let ms = Duration::from_millis;
         WRITE.judge(ms(wait_ms), weight, ms(remaining_ms), ms(round_trip_ms))
+    }
+
+    #[test]
+    fn short_backlog_has_room_for_two_slow_entries_except_for_a_prepare_without_the_time() {
+        let judge = |work, wait_ms, weight, remaining_ms| {
+            let allowance = Allowance::for_write(work, weight, BACKLOG_US);
+            allowance.judge(ms(wait_ms), weight, ms(remaining_ms), Duration::ZERO)
+        };
+        assert_eq!(judge(SHORT_BACKLOG - 1, 700, Weight::Heavy, 1_800), Verdict::Admit);
+        assert_eq!(judge(SHORT_BACKLOG, 700, Weight::Heavy, 1_800), Verdict::Full);
+        assert_eq!(judge(SHORT_BACKLOG - 1, 950, Weight::Light, 1_800), Verdict::Admit);
+        assert_eq!(judge(SHORT_BACKLOG - 1, 700, Weight::Prepare, 600), Verdict::Full);
     }
 
     #[test]
@@ -224,8 +253,10 @@ mod tests {
 
     #[test]
     fn first_backlog_delays_a_light_caller_and_refuses_a_heavy_one() {
-        let (wait, remaining) = (Duration::from_millis(2_500), Duration::from_secs(5));
-        let judge = |weight| FIRST_WRITE.judge(wait, weight, remaining, Duration::ZERO);
+        let judge = |weight| {
+            let allowance = Allowance::for_write(SHORT_BACKLOG, weight, 0);
+            allowance.judge(ms(2_500), weight, ms(5_000), Duration::ZERO)
+        };
         assert_eq!(judge(Weight::Light), Verdict::Admit);
         assert_eq!(judge(Weight::Heavy), Verdict::Full);
     }

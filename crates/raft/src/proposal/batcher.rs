@@ -44,7 +44,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::entry::Operation;
-use crate::overload::Overload;
+use crate::overload::{Backlog, Overload};
 use crate::proposal::batcher::clock::GroupClock;
 use crate::proposal::batcher::queue::{Queue, QueueBudget, QueuedOperation};
 use crate::proposal::{Answer, Proposal, Proposed, refuse};
@@ -117,10 +117,10 @@ impl Batcher {
         self.queue.lock().size()
     }
 
-    pub(crate) fn predicted_wait(&self, more: usize) -> Duration {
+    pub(crate) fn backlog(&self, more: usize) -> Backlog {
         let queue = self.queue.lock();
         let (operations, bytes) = queue.size();
-        queue.entries.predicted_wait(operations + more, bytes)
+        queue.entries.backlog(operations + more, bytes)
     }
 
     pub(crate) fn is_paused(&self) -> bool {
