@@ -93,6 +93,11 @@ impl TimeBudget {
         left.saturating_sub(self.reserve)
     }
 
+    /// Whether a call has waited too long for a busy group. With a deadline of 2 s or more, it then has under 1.75 s left.
+    pub(crate) fn is_short(self, left: Duration) -> bool {
+        self.spare(left) < self.reserve * 5 / 2
+    }
+
     /// The part of `left` that attempts may use.
     pub(crate) fn usable(self, left: Duration) -> Duration {
         self.spare(left).max(left / 2)

@@ -109,7 +109,7 @@ impl Inner {
                     }
                     let op = guard.as_mut().map(|guard| guard.op_id());
                     let measurement = Measurement::start(self, &target, state.selector);
-                    let result = self.send_throttled(call, op, &target, limit, attempts).await;
+                    let result = self.send_throttled(call, op, &target, limit, state).await;
                     measurement.finish(&result);
                     match result {
                         Ok(output) => return Ok(output),
@@ -303,15 +303,17 @@ impl Inner {
         op: Option<v1::OpId>,
         target: &Target,
         limit: Limits,
-        attempt: u32,
+        state: &CallState,
     ) -> Result<C::Output, Failure> {
         let is_mutation = call.message.spec().effect.is_mutation();
         let flow = (target.group, matches!(call.message, v1::pipeline_call::Call::Txn(_)));
         if is_mutation {
-            let admitted = self.throttle.admit(flow, self.now_us(), || self.env.random.u64());
+            let is_short = state.budget.is_some_and(|budget| budget.is_short(limit.total));
+            let roll = || self.env.random.u64();
+            let admitted = self.throttle.admit(flow, is_short, self.now_us(), roll);
             admitted.map_err(Failure::Reported)?;
         }
-        let result = self.send_attempt(call, op, target, limit, attempt).await;
+        let result = self.send_attempt(call, op, target, limit, state.retry.attempts() + 1).await;
         match &result {
             Ok(_) if is_mutation => self.throttle.record(flow, None, self.now_us()),
             Err(Failure::Reported(error)) if is_mutation => {

@@ -2,7 +2,8 @@
 //!
 //! Even a cheap refusal takes time from the calls that a node could serve. After a group has asked for less, the client
 //! therefore sends it five writes for every four that it answers, and refuses the others itself, with the same error.
-//! The surplus finds free capacity, and keeps the overload visible in the node's metrics.
+//! The surplus finds free capacity, and keeps the overload visible in the node's metrics. Writes that are short of time
+//! are among the refused ones, because a timeout in flight wastes the node's work and may retire the shard's writer.
 //!
 //! Invariant: a second after a group's last refusal, the client sends it everything again.
 
@@ -39,6 +40,7 @@ impl Throttle {
     pub(crate) fn admit(
         &self,
         flow: Flow,
+        is_short_of_time: bool,
         now_us: u64,
         roll: impl FnOnce() -> u64,
     ) -> Result<(), Error> {
@@ -47,7 +49,7 @@ impl Throttle {
         }
         let mut flows = self.flows.lock();
         match flows.get_mut(&flow).filter(|throttled| now_us < throttled.until_us) {
-            Some(throttled) if throttled.credit < COST_PER_WRITE => {
+            Some(throttled) if is_short_of_time || throttled.credit < COST_PER_WRITE => {
                 return Err(Error::asking_for_less(throttled.refusal.limit(), roll()));
             }
             Some(throttled) => throttled.credit -= COST_PER_WRITE,
@@ -94,13 +96,13 @@ mod tests {
     fn refusal_limits_only_its_own_flow_to_a_little_more_than_is_answered_and_only_for_a_second() {
         let throttle = Throttle::default();
         let admitted = |flow, now_us| {
-            (0..1_000).take_while(|_| throttle.admit(flow, now_us, || 0).is_ok()).count()
+            (0..1_000).take_while(|_| throttle.admit(flow, false, now_us, || 0).is_ok()).count()
         };
         throttle.record(BUSY, Some(&Error::overloaded(Limit::WriteQueue, 20)), 0);
         assert_eq!(admitted(BUSY, 0), 1_000, "a short delay does not ask for less");
 
         throttle.record(BUSY, Some(&Error::asking_for_less(Limit::WriteQueue, 0)), 0);
-        let refusal = throttle.admit(BUSY, 0, || 7).unwrap_err();
+        let refusal = throttle.admit(BUSY, false, 0, || 7).unwrap_err();
         assert_eq!(refusal.limit(), Some(Limit::WriteQueue));
         assert_eq!(refusal.may_have_applied, MayHaveApplied::No);
         assert_eq!(admitted((GroupId(2), false), 0), 1_000, "another group is not throttled");
@@ -112,7 +114,9 @@ mod tests {
             assert_eq!(admitted(BUSY, 0), 0, "{unserved} earns no credit");
         }
         (0..100).for_each(|_| throttle.record(BUSY, None, 0));
+        assert!(throttle.admit(BUSY, true, 0, || 0).is_err(), "credit is kept for calls with time");
         assert_eq!(admitted(BUSY, THROTTLE_US - 1), 125);
+        assert!(throttle.admit(BUSY, true, THROTTLE_US, || 0).is_ok());
         assert_eq!(admitted(BUSY, THROTTLE_US), 1_000);
     }
 }

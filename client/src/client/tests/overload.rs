@@ -75,6 +75,21 @@ async fn client_does_not_send_more_to_a_group_that_has_just_asked_for_less() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn room_in_a_busy_group_goes_to_a_new_write_and_not_to_one_that_has_waited() {
+    let (cluster, client) = started().await;
+    client.put("first", "v").await.unwrap();
+    let wait = Action::Reject(NodeError::overloaded(Limit::WriteQueue, 300));
+    cluster.script(2, [Action::Delay(SECOND / 10), wait, refusal()]);
+    let put_at = async |ms, key: &'static str| {
+        sleep(Duration::from_millis(ms)).await;
+        client.put(key, "v").deadline(SECOND).await
+    };
+    let puts = [(0, "served"), (10, "waiting"), (20, "refused"), (400, "new")];
+    join_all(puts.map(|(ms, key)| put_at(ms, key))).await;
+    assert_eq!(cluster.shard().changes, ["first", "served", "new"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn renewal_overtakes_a_full_pipeline() {
     let (cluster, client) = started().await;
     cluster.script(2, vec![Action::Delay(SECOND); ROUND]);
