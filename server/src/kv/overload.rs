@@ -43,6 +43,8 @@ const FIRST_LIGHT_MS: u64 = 3_000;
 const BACKLOG_US: u64 = 10_000_000;
 /// A transaction waits for three entries in a row, and less time would make them too short to be efficient.
 const TRANSACTION: Allowance = Allowance { heavy_ms: 750, light_ms: 1_000, round_trips: 6 };
+/// A task that runs this long after its timer shows that the node is short of CPU time.
+const BUSY_LAG: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Weight {
@@ -117,6 +119,16 @@ impl Allowance {
     }
 }
 
+/// Whether too many transactions explain the timeout of a `Prepare`. No group need have seen a timeout, because
+/// transactions also queue for the CPU and for the connections between nodes.
+///
+/// A node that only waits, for example for an election or a long sync, notices the deadline at once.
+fn falls_behind(limit: Duration, overdue: Duration, predicted_wait: Duration) -> bool {
+    limit >= Duration::from_millis(MIN_USUAL_MS)
+        && overdue >= BUSY_LAG
+        && predicted_wait > limit * 3 / 2
+}
+
 /// The checks of a node that is overloaded.
 pub(super) struct Gate<'a> {
     serving: &'a Serving,
@@ -132,6 +144,13 @@ impl Serving {
             return None;
         }
         Some(Gate { serving: self, now_us, round_trip: self.host.distance() })
+    }
+
+    /// Records the timeout of a `Prepare` that had `limit`, and whose coordinator ran again `overdue` after its deadline.
+    pub(super) fn note_late_prepare(&self, limit: Duration, overdue: Duration) {
+        if falls_behind(limit, overdue, self.transactions.predicted_wait()) {
+            self.host.overload().note(self.env.clock.monotonic_us());
+        }
     }
 
     pub(super) fn is_overloaded(&self) -> bool {
@@ -236,6 +255,15 @@ mod tests {
         assert_eq!(judge(500, Weight::Light, 1_800, 0), Verdict::Admit);
         assert_eq!(judge(500, Weight::Prepare, 810, 0), Verdict::Admit);
         assert_eq!(judge(1_000, Weight::Light, 60_000, 0), Verdict::Full);
+    }
+
+    #[test]
+    fn late_prepare_shows_overload_only_on_a_busy_node_with_a_long_backlog() {
+        assert!(falls_behind(ms(2_500), ms(200), ms(7_000)));
+        assert!(falls_behind(ms(900), ms(60), ms(1_500)));
+        assert!(!falls_behind(ms(2_500), ms(2), ms(30_000)), "a burst meets a stall");
+        assert!(!falls_behind(ms(2_500), ms(200), ms(2_500)), "a steady load meets an outage");
+        assert!(!falls_behind(ms(100), ms(200), ms(7_000)), "a short deadline");
     }
 
     #[test]

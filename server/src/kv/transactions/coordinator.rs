@@ -212,6 +212,7 @@ impl Coordinator {
             (*token, Op::Prepare(prepare))
         });
         let steps = steps.collect();
+        let limit = until(deadline);
         let mut result = Ok(());
         for (token, reply) in self.serving.step_all(steps, deadline).await {
             match reply {
@@ -221,7 +222,11 @@ impl Coordinator {
                 }
                 Ok(_) => result = result.and(Err(locked_key())),
                 Err(error) => {
-                    let error = self.unless_overloaded(aborted_by(error));
+                    let error = aborted_by(error);
+                    if is_late(&error) {
+                        self.serving.note_late_prepare(limit, deadline.elapsed());
+                    }
+                    let error = self.unless_overloaded(error);
                     if is_timeout(&error) {
                         let group = self.serving.group_of(token);
                         self.serving.transactions.unavailable.lock().extend(group);
@@ -236,8 +241,7 @@ impl Coordinator {
     /// Turns the error of a `Prepare` into a refusal if overload explains it. The participant is then only busy, and
     /// another attempt would add to its load.
     fn unless_overloaded(&self, error: Error) -> Error {
-        let is_late = is_timeout(&error) && error.kind != ErrorKind::NoQuorum;
-        if error.asks_for_less() || (is_late && self.serving.is_overloaded()) {
+        if error.asks_for_less() || (is_late(&error) && self.serving.is_overloaded()) {
             return self.weight.refusal(Limit::Transactions, &self.serving.env.random);
         }
         error
@@ -289,6 +293,11 @@ impl Coordinator {
 fn is_timeout(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::DeadlineExceeded { .. })
         || error.limit() == Some(Limit::WriteQueue)
+}
+
+/// Whether a step timed out although its group may have a leader.
+fn is_late(error: &Error) -> bool {
+    is_timeout(error) && error.kind != ErrorKind::NoQuorum
 }
 
 /// The error of an attempt that gives up before its `Decide`. A participant's redirect would mislead the caller.

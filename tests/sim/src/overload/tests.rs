@@ -46,13 +46,20 @@ fn overload_refuses_puts_and_transactions_and_hides_no_write() {
 fn burst_is_served_across_a_long_sync() {
     simulate(plan(), async |world| {
         settle(&world).await;
-        let stall = |by_ms| world.machines().iter().for_each(|machine| machine.set_stall(by_ms));
-        stall(1_000);
-        tokio::join!(Box::pin(send_burst(&world)), async {
-            // The syncs that have begun by now take their full time.
-            sleep(Duration::from_millis(100)).await;
-            stall(0);
-        });
+        Box::pin(send_across_stall(&world, 1_000, burst())).await;
+    });
+}
+
+#[test]
+fn transactions_outlast_a_stall_that_times_out_their_first_attempts() {
+    simulate(plan(), async |world| {
+        settle(&world).await;
+        // A quiet node measures a low rate, and so predicts a long wait for the burst.
+        for _ in 0..3 {
+            sleep(Duration::from_secs(1)).await;
+            Box::pin(send(&world, transactions(10))).await;
+        }
+        Box::pin(send_across_stall(&world, 2_700, transactions(3 * BURST_TRANSACTIONS))).await;
     });
 }
 
@@ -61,28 +68,49 @@ fn burst_is_served_between_distant_regions() {
     simulate(plan(), async |world| {
         settle(&world).await;
         world.set_latency(Span { min: 75, max: 75 });
-        Box::pin(send_burst(&world)).await;
+        Box::pin(send(&world, burst())).await;
+    });
+}
+
+/// Calls, each with the key that routes it.
+type Calls = Vec<(Bytes, Call)>;
+
+fn burst() -> Calls {
+    let put = |number| {
+        let key = Bytes::from(format!("put-{number}"));
+        let value = vec![0; if number < BURST_LARGE_VALUES { VALUE_BYTES } else { 10 }].into();
+        (key.clone(), Call::Put(v1::PutRequest { key, value, ..Default::default() }))
+    };
+    (0..BURST_LARGE_VALUES + BURST_PUTS).map(put).chain(transactions(BURST_TRANSACTIONS)).collect()
+}
+
+fn transactions(count: usize) -> Calls {
+    let transaction = |number| {
+        let keys = ["a", "b"].map(|suffix| Bytes::from(format!("txn-{number}{suffix}")));
+        let kind = v1::TxnKind::Put.into();
+        let items = keys.clone().map(|key| v1::TxnItem { key, kind, ..Default::default() }).into();
+        (keys[0].clone(), Call::Txn(v1::TxnRequest { items, ..Default::default() }))
+    };
+    (0..count).map(transaction).collect()
+}
+
+async fn send_across_stall(world: &Arc<World>, stall_ms: u64, calls: Calls) {
+    let stall = |by_ms| world.machines().iter().for_each(|machine| machine.set_stall(by_ms));
+    stall(stall_ms);
+    tokio::join!(Box::pin(send(world, calls)), async {
+        // The syncs that have begun by now take their full time.
+        sleep(Duration::from_millis(100)).await;
+        stall(0);
     });
 }
 
 /// Sends all calls at once to their leaders, with the default deadline, and asserts that each succeeds.
-async fn send_burst(world: &Arc<World>) {
+async fn send(world: &Arc<World>, all: Calls) {
     let leaders = idle::leaders(&world.processes());
     let mut calls: BTreeMap<NodeId, Vec<Call>> = BTreeMap::new();
-    let mut add = |key: &Bytes, call| {
-        let leader = leaders[&world.initial_route(key).group].leader.unwrap();
+    for (key, call) in all {
+        let leader = leaders[&world.initial_route(&key).group].leader.unwrap();
         calls.entry(leader).or_default().push(call);
-    };
-    for number in 0..BURST_LARGE_VALUES + BURST_PUTS {
-        let key = Bytes::from(format!("put-{number}"));
-        let value = vec![0; if number < BURST_LARGE_VALUES { VALUE_BYTES } else { 10 }].into();
-        add(&key, Call::Put(v1::PutRequest { key: key.clone(), value, ..Default::default() }));
-    }
-    for number in 0..BURST_TRANSACTIONS {
-        let keys = ["a", "b"].map(|suffix| Bytes::from(format!("txn-{number}{suffix}")));
-        let kind = v1::TxnKind::Put.into();
-        let items = keys.clone().map(|key| v1::TxnItem { key, kind, ..Default::default() }).into();
-        add(&keys[0], Call::Txn(v1::TxnRequest { items, ..Default::default() }));
     }
     join_all(calls.into_iter().map(|(node, calls)| send_pipeline(world, node, calls))).await;
 }
