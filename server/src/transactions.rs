@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_raft::Throughput;
+use annulus_raft::{Throughput, Timeouts};
 use annulus_types::{Error, GroupId, Limit, ShardId, Token};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -91,6 +91,8 @@ pub struct Transactions {
     pub(crate) turns: Turns,
     /// The coordinators, except those that wait for their turn. A queue for a hot key is no sign of overload.
     pub(crate) running: Counter,
+    /// The timeouts of `Prepare` steps that the load explains.
+    pub(crate) late_prepares: Mutex<Timeouts>,
     /// The rate at which coordinators get a result, and when the last one did.
     results: Mutex<(Throughput, u64)>,
     shards: Arc<Shards>,
@@ -125,6 +127,7 @@ impl Transactions {
             stuck: Mutex::default(),
             turns: Turns::default(),
             running: Counter::default(),
+            late_prepares: Mutex::default(),
             results: Mutex::default(),
             shards,
             memory: Arc::new(Semaphore::new(max_bytes / 1_024)),

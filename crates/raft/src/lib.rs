@@ -66,7 +66,7 @@ pub use merge::remains::Remains;
 pub use metrics::stages::{LATENCY_BUCKETS, WriteStages};
 pub use metrics::traffic::MoveTraffic;
 pub use metrics::work::WriteStats;
-pub use overload::{Backlog, Overload, Throughput};
+pub use overload::{Backlog, Overload, Throughput, Timeouts};
 pub use proposal::{Answer, Outbox, Proposal, ProposalResult, Proposed};
 pub use replica::digest::Digest;
 pub use replica::disk_space::DiskSpace;

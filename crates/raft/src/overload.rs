@@ -5,7 +5,8 @@
 //! counts as overloaded only once operations time out.
 //!
 //! An entry is *late* if an operation times out while it is in flight. One late entry may be a stall, whose backlog a
-//! healthy group clears at once. If timeouts go on after it, the group works and still falls behind.
+//! healthy group clears at once. If timeouts go on after it, the group works and still falls behind. The timeouts of a
+//! node's transactions can also start the overload.
 //!
 //! Invariant: a node on which no operation times out is never overloaded.
 
@@ -61,6 +62,20 @@ impl Overload {
             self.since_us.store(now_us, Ordering::Relaxed);
         }
         self.until_us.store(now_us + CALM_US, Ordering::Relaxed);
+    }
+}
+
+/// When the first and the last of some recent timeouts happened.
+#[derive(Debug, Default)]
+pub struct Timeouts(Option<(u64, u64)>);
+
+impl Timeouts {
+    /// Records a timeout, and returns whether they have gone on for longer than the end of one stall would explain.
+    pub fn record(&mut self, now_us: u64) -> bool {
+        let recent = self.0.filter(|(_, last_us)| now_us <= last_us + MAX_LATE_GAP_US);
+        let first_us = recent.map_or(now_us, |(first_us, _)| first_us);
+        self.0 = Some((first_us, now_us));
+        now_us >= first_us + CATCH_UP_US
     }
 }
 
@@ -193,6 +208,13 @@ mod tests {
     use super::*;
 
     const SECOND_US: u64 = 1_000_000;
+
+    #[test]
+    fn timeouts_count_once_they_go_on_and_not_after_a_gap() {
+        let mut timeouts = Timeouts::default();
+        let counted = [0, 200, 300, 1_200, 2_300, 2_600].map(|ms| timeouts.record(ms * 1_000));
+        assert_eq!(counted, [false, false, true, true, false, true]);
+    }
 
     /// Runs an entry that ends at `end_us` and takes a second, of which `apply_us` is spent applying it.
     fn run(entries: &mut Entries, operations: usize, apply_us: u64, end_us: u64) {

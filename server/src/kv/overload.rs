@@ -43,7 +43,7 @@ const FIRST_LIGHT_MS: u64 = 3_000;
 const BACKLOG_US: u64 = 10_000_000;
 /// A transaction waits for three entries in a row, and less time would make them too short to be efficient.
 const TRANSACTION: Allowance = Allowance { heavy_ms: 750, light_ms: 1_000, round_trips: 6 };
-/// A task that runs this long after its timer shows that the node is short of CPU time.
+/// A task that runs this long after its timer suggests that the node is short of CPU time.
 const BUSY_LAG: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl Allowance {
     }
 }
 
-/// Whether too many transactions explain the timeout of a `Prepare`. No group need have seen a timeout, because
+/// Whether too many transactions explain the timeout of a `Prepare`. The groups may see no timeout, because
 /// transactions also queue for the CPU and for the connections between nodes.
 ///
 /// A node that only waits, for example for an election or a long sync, notices the deadline at once.
@@ -146,10 +146,14 @@ impl Serving {
         Some(Gate { serving: self, now_us, round_trip: self.host.distance() })
     }
 
-    /// Records the timeout of a `Prepare` that had `limit`, and whose coordinator ran again `overdue` after its deadline.
+    /// Starts or prolongs the overload if `Prepare` steps keep timing out because of the load. `overdue` is the time
+    /// since this one's deadline.
     pub(super) fn note_late_prepare(&self, limit: Duration, overdue: Duration) {
-        if falls_behind(limit, overdue, self.transactions.predicted_wait()) {
-            self.host.overload().note(self.env.clock.monotonic_us());
+        let now_us = self.env.clock.monotonic_us();
+        if falls_behind(limit, overdue, self.transactions.predicted_wait())
+            && self.transactions.late_prepares.lock().record(now_us)
+        {
+            self.host.overload().note(now_us);
         }
     }
 
