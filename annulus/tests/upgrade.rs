@@ -51,7 +51,7 @@ async fn new_cluster_has_the_newest_version_even_if_a_node_fails_at_once() {
     let refused = client.advance_revisions(Revision((1 << 52) + 1)).await.unwrap_err();
     assert!(matches!(refused.kind, ErrorKind::BadRequest { .. }), "{refused:?}");
     let (code, status) = kvctl(&cluster, "upgrade finish").await.outcome();
-    assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(7), &json!(true)));
+    assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(8), &json!(true)));
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn existing_cluster_keeps_its_version_until_the_operator_finishes_the_upgr
     cluster.start_node(3).unwrap();
     cluster.wait_ready().await.unwrap();
     let (code, status) = kvctl(&cluster, "upgrade finish --yes").await.outcome();
-    assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(7), &json!(true)));
+    assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(8), &json!(true)));
     assert_eq!(client.delete_range(KeyRange::all()).await.unwrap().deleted, 1);
     client.advance_revisions(FAR).await.unwrap();
     assert!(client.put("k", "v").await.unwrap().version > FAR);

@@ -26,6 +26,7 @@ use crate::intents::{Attempt, IntentTable};
 use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};
 use crate::removals::Removals;
+use crate::request_ids::RequestIds;
 use crate::stored::{LeaseKey, ShardHead, Value};
 use crate::usage::UsageTable;
 use crate::weaken::{Weaken, Weakened};
@@ -41,6 +42,7 @@ pub(crate) struct ShardEditor<'a> {
     pub(crate) head: &'a mut ShardHead,
     pub(crate) writers: &'a mut Writers,
     pub(crate) writer_ids: &'a mut WriterIds,
+    pub(crate) request_ids: &'a mut RequestIds,
     pub(crate) deadlines: &'a mut ExpiryIndex,
     pub(crate) history: &'a mut History,
     pub(crate) leases: &'a mut LeaseTable,

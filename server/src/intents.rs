@@ -23,7 +23,7 @@ use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use tokio::sync::watch;
 
-pub use self::rows::{Attempt, CommitRecord, Part};
+pub use self::rows::{Attempt, CommitRecord, Marker, Part};
 pub(crate) use self::rows::{Intent, guarded_range};
 use crate::stored::for_each_table_row;
 

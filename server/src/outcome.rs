@@ -26,6 +26,7 @@
 //!             21 u8: the intents are at their limit
 //!             22 u8: the key has a lease
 //!             23 u8: the request ids are at their limit
+//!             24 u8: the request id is older than a restore
 //! point       revision u64 | epoch u64 | shard time ms u64
 //! status      0 u8: applied | version u64 | revision u64 | has number u8 | number i64
 //!             1 u8: the condition failed
@@ -164,8 +165,10 @@ pub enum Outcome {
     IntentsFull,
     /// The key's lease decides when it ends, so it cannot have a TTL.
     HasLease,
-    /// The shard cannot store more request ids in this period.
+    /// The shard cannot store more request ids for now.
     RequestIdsFull,
+    /// The request id was used before a restore, which may have undone its write.
+    HistoryLost,
 }
 
 const DONE: u8 = 0;
@@ -192,6 +195,7 @@ const UNFINISHED: u8 = 20;
 const INTENTS_FULL: u8 = 21;
 const HAS_LEASE: u8 = 22;
 const REQUEST_IDS_FULL: u8 = 23;
+const HISTORY_LOST: u8 = 24;
 
 const POINT_BYTES: usize = 24;
 
@@ -287,6 +291,7 @@ impl Outcome {
             | Self::Unfinished
             | Self::IntentsFull
             | Self::RequestIdsFull
+            | Self::HistoryLost
             | Self::HasLease => None,
         }
     }
@@ -317,6 +322,7 @@ impl Outcome {
             | Self::Unfinished
             | Self::IntentsFull
             | Self::RequestIdsFull
+            | Self::HistoryLost
             | Self::HasLease => 0,
             Self::Blocked { .. } => 5,
             Self::Transacted { report, .. } => {
@@ -357,6 +363,7 @@ impl Outcome {
             Self::IntentsFull => out.put_u8(INTENTS_FULL),
             Self::HasLease => out.put_u8(HAS_LEASE),
             Self::RequestIdsFull => out.put_u8(REQUEST_IDS_FULL),
+            Self::HistoryLost => out.put_u8(HISTORY_LOST),
             Self::Transacted { ref report, at } => {
                 out.put_u8(TRANSACTED);
                 at.encode_into(out);
@@ -419,6 +426,7 @@ impl Outcome {
             INTENTS_FULL => Self::IntentsFull,
             HAS_LEASE => Self::HasLease,
             REQUEST_IDS_FULL => Self::RequestIdsFull,
+            HISTORY_LOST => Self::HistoryLost,
             TRANSACTED => Self::Transacted {
                 at: Point::take(&mut bytes)?,
                 report: Arc::new(Report::decode_length_delimited(&mut bytes)?),

@@ -7,13 +7,19 @@
 //! key suffix                         value
 //! none                               version u8 = 1 | next trim ms u64 | periods u32 | (period u32 | bytes u64)...
 //!                                    | the suffix of the last trimmed row of the first period, if any
+//!                                    version u8 = 2 | generation u32 | last token u32 | the fields of version 1
 //! period u32 | token u32 | id u128   version u8 = 1 | request hash u128 | outcome
 //!                                    version u8 = 2 | owner 16 bytes | the fields of version 1
+//!                                    version u8 = 3 | generation u32 | a row of version 1 or 2
 //! ```
+//!
+//! Each restore starts a new *generation*. A field that a layout lacks is 0. A [marker](crate::intents::Marker) is a row
+//! like any other, whose outcome is `OpIdReused`.
 //!
 //! # Invariants
 //!
 //! - A row is written in the batch of its mutation, and is kept for at least one period. A full period rejects new ids.
+//! - A row of an earlier generation is neither executed again nor acknowledged, because its write may have been undone.
 //! - The rows depend only on the log. All limits are fixed for a state machine version (W8).
 //! - A shard without ids has no rows.
 
@@ -24,6 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_engine::key::{self, Prefix, TABLE_HEADER, Table};
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_runtime::blocking::in_place;
+use annulus_types::features::ID_PACING_VERSION;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, Owner, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -33,7 +40,12 @@ use crate::stored::{may_use, take_owner, unreadable};
 use crate::writers::RequestHash;
 
 pub(crate) const PERIOD_MS: u64 = 10 * 60 * 1_000;
-const MAX_PERIOD_BYTES: u64 = 64 * 1024 * 1024;
+/// The part of a period's budget that is available from its start.
+const BURST_BYTES: u64 = 64 * 1024 * 1024;
+/// The part that is released evenly over the period, so that a shard is slowed down but never shut.
+const PACED_BYTES: u64 = 64 * 1024 * 1024;
+/// The routing key that got the previous id leaves this much of the paced part to other keys.
+const RESERVED_BYTES: u64 = 64 * 1024;
 /// The size of a row besides its value.
 const ROW_OVERHEAD_BYTES: u64 = 32;
 /// The periods of all shards end at about the same time, so trimming is spread over this time, in steps.
@@ -41,8 +53,10 @@ const TRIM_SPAN_MS: u64 = PERIOD_MS / 2;
 const TRIM_INTERVAL_MS: u64 = 1_000;
 const MIN_TRIM_BYTES: u64 = 8 * 1024;
 const HEAD_VERSION: u8 = 1;
+const GENERATION_HEAD_VERSION: u8 = 2;
 const ROW_VERSION: u8 = 1;
 const OWNED_ROW_VERSION: u8 = 2;
+const GENERATION_ROW_VERSION: u8 = 3;
 
 /// The request id that stands for a caller's text. It must stay the same in all releases.
 #[must_use]
@@ -70,6 +84,7 @@ pub fn across_attempts(error: Error) -> Error {
 
 /// The row of a mutation that was executed.
 pub(crate) struct Executed {
+    pub(crate) generation: u32,
     pub(crate) owner: Option<Owner>,
     pub(crate) hash: RequestHash,
     pub(crate) outcome: Outcome,
@@ -77,18 +92,29 @@ pub(crate) struct Executed {
 
 impl Executed {
     /// The outcome of a later mutation with the same id.
-    pub(crate) fn answer(self, caller: Option<Owner>, hash: RequestHash) -> Outcome {
+    pub(crate) fn answer(
+        self,
+        caller: Option<Owner>,
+        hash: RequestHash,
+        generation: u32,
+    ) -> Outcome {
         if !may_use(self.owner, caller) {
             Outcome::Forbidden
-        } else if self.hash == hash {
-            self.outcome
-        } else {
+        } else if self.hash != hash {
             Outcome::OpIdReused
+        } else if self.generation != generation {
+            Outcome::HistoryLost
+        } else {
+            self.outcome
         }
     }
 
     fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(33 + self.outcome.encoded_len());
+        let mut out = BytesMut::with_capacity(38 + self.outcome.encoded_len());
+        if self.generation > 0 {
+            out.put_u8(GENERATION_ROW_VERSION);
+            out.put_u32(self.generation);
+        }
         out.put_u8(if self.owner.is_some() { OWNED_ROW_VERSION } else { ROW_VERSION });
         if let Some(owner) = self.owner {
             out.put_slice(&owner.0);
@@ -99,13 +125,18 @@ impl Executed {
     }
 
     pub(crate) fn decode(mut row: Bytes) -> Result<Self, Undecodable> {
-        let owner = match row.try_get_u8()? {
+        let (mut version, mut generation) = (row.try_get_u8()?, 0);
+        if version == GENERATION_ROW_VERSION {
+            generation = row.try_get_u32()?;
+            version = row.try_get_u8()?;
+        }
+        let owner = match version {
             ROW_VERSION => None,
             OWNED_ROW_VERSION => Some(take_owner(&mut row)?),
             _ => return Err(Undecodable("request id version")),
         };
         let hash = RequestHash(row.try_get_u128()?);
-        Ok(Self { owner, hash, outcome: Outcome::decode(row)? })
+        Ok(Self { generation, owner, hash, outcome: Outcome::decode(row)? })
     }
 }
 
@@ -117,6 +148,9 @@ pub(crate) struct RequestIds {
     next_trim_ms: u64,
     /// Trimming continues after this key suffix, to skip the tombstones before it. Empty at the start of a period.
     trimmed: Bytes,
+    generation: u32,
+    /// The routing key's hash in the newest row.
+    last_token: Token,
     is_changed: bool,
     size: Arc<AtomicU64>,
 }
@@ -154,14 +188,17 @@ impl RequestIds {
     }
 
     fn decode(mut row: Bytes) -> Result<Self, Undecodable> {
-        if row.try_get_u8()? != HEAD_VERSION {
-            return Err(Undecodable("request id head version"));
-        }
+        let (generation, last_token) = match row.try_get_u8()? {
+            HEAD_VERSION => (0, Token(0)),
+            GENERATION_HEAD_VERSION => (row.try_get_u32()?, Token(row.try_get_u32()?)),
+            _ => return Err(Undecodable("request id head version")),
+        };
         let (next_trim_ms, mut periods) = (row.try_get_u64()?, BTreeMap::new());
         for _ in 0..row.try_get_u32()? {
             periods.insert(row.try_get_u32()?, row.try_get_u64()?);
         }
-        Ok(Self { periods, next_trim_ms, trimmed: Bytes::copy_from_slice(&row), ..Self::default() })
+        let trimmed = Bytes::copy_from_slice(&row);
+        Ok(Self { periods, next_trim_ms, trimmed, generation, last_token, ..Self::default() })
     }
 
     /// Adds the head to the engine batch if it has changed.
@@ -171,11 +208,18 @@ impl RequestIds {
         }
         self.size.store(self.bytes(), Ordering::Relaxed);
         if self.periods.is_empty() {
-            self.next_trim_ms = 0;
+            // This is the state of a replica that finds no head.
+            *self = Self { size: self.size(), ..Self::default() };
             return batch.delete(head_key(prefix));
         }
-        let mut row = BytesMut::with_capacity(13 + 12 * self.periods.len() + self.trimmed.len());
-        row.put_u8(HEAD_VERSION);
+        let mut row = BytesMut::with_capacity(21 + 12 * self.periods.len() + self.trimmed.len());
+        if self.generation == 0 && self.last_token == Token(0) {
+            row.put_u8(HEAD_VERSION);
+        } else {
+            row.put_u8(GENERATION_HEAD_VERSION);
+            row.put_u32(self.generation);
+            row.put_u32(self.last_token.0);
+        }
         row.put_u64(self.next_trim_ms);
         row.put_u32(self.periods.len() as u32);
         for (period, bytes) in &self.periods {
@@ -209,8 +253,27 @@ impl RequestIds {
         live.map(|(period, _)| row_key(prefix, *period, token, id)).collect()
     }
 
-    pub(crate) fn is_full(&self, now_ms: u64) -> bool {
-        self.periods.get(&period_of(now_ms)).is_some_and(|bytes| *bytes >= MAX_PERIOD_BYTES)
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// Marks all rows as older than a restore.
+    pub(crate) fn start_generation(&mut self) {
+        if !self.periods.is_empty() {
+            self.generation = self.generation.wrapping_add(1);
+            self.is_changed = true;
+        }
+    }
+
+    /// Whether a new row for `token` must be refused, in an entry of this state machine version.
+    pub(crate) fn is_full(&self, token: Token, now_ms: u64, version: u16) -> bool {
+        let mut limit = BURST_BYTES;
+        if version >= ID_PACING_VERSION {
+            let released = PACED_BYTES * (now_ms % PERIOD_MS) / PERIOD_MS;
+            let reserved = if token == self.last_token { RESERVED_BYTES } else { 0 };
+            limit += released.saturating_sub(reserved);
+        }
+        self.periods.get(&period_of(now_ms)).is_some_and(|bytes| *bytes >= limit)
     }
 
     /// Counts a mutation that was just executed, and returns the engine key and row to store for it.
@@ -219,8 +282,12 @@ impl RequestIds {
         prefix: Prefix,
         (token, id): (Token, u128),
         now_ms: u64,
+        version: u16,
         executed: &Executed,
     ) -> (Bytes, Bytes) {
+        if version >= ID_PACING_VERSION {
+            self.last_token = token;
+        }
         let (period, row) = (period_of(now_ms), executed.encode());
         *self.periods.entry(period).or_default() += row.len() as u64 + ROW_OVERHEAD_BYTES;
         self.is_changed = true;
@@ -288,9 +355,9 @@ impl RequestIds {
         Ok(())
     }
 
-    /// Pretends that the current period has reached its limit.
+    /// Pretends that the current period has this many MiB of rows.
     #[cfg(test)]
-    pub(crate) fn fill(&mut self, now_ms: u64) {
-        self.periods.insert(period_of(now_ms), MAX_PERIOD_BYTES);
+    pub(crate) fn fill(&mut self, now_ms: u64, mib: u64) {
+        self.periods.insert(period_of(now_ms), mib << 20);
     }
 }

@@ -171,7 +171,7 @@ settings! {
         /// writes. Logs a warning at every start.
         unsafe_slow_apply_ms: u64 = 0,
         /// For testing the last step of an upgrade. While this node leads the manager group, it upgrades the cluster to
-        /// this state machine version, from 1 to 7, once every node supports it. The upgrade is irreversible, and older
+        /// this state machine version, from 1 to 8, once every node supports it. The upgrade is irreversible, and older
         /// releases reject the data directories afterwards. Logs a warning at every start.
         unsafe_machine_version: u16 = annulus_peers::DEFAULT_MACHINE_VERSION,
         /// Raft and failure detection timing. Use the same values on all nodes of a cluster.

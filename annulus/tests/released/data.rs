@@ -251,7 +251,7 @@ async fn check_balancing_needs_version_6(cluster: &Cluster) {
     let refused = admin.change_balance(change, false).await.unwrap_err();
     assert!(refused.to_string().contains("kvctl upgrade finish"), "{refused}");
 
-    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 7);
+    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 8);
     assert_eq!(mode().await, v1::BalanceMode::Shards);
     admin.change_balance(change, false).await.unwrap();
     assert_eq!(mode().await, v1::BalanceMode::Load);
@@ -300,6 +300,9 @@ async fn request_ids_of_0_1_7_survive() {
     let channel = annulus_peers::channel(&env, &cluster.endpoint(1)).await.unwrap();
     let repeat = || async { KvClient::new(channel.clone()).put(put.clone()).await.is_ok() };
     wait_until("the repeated put succeeds", LONG, repeat).await.unwrap();
+    assert_eq!(result(&cluster, "get fix:id:1")["version"], 5, "the put was applied again");
+    assert_eq!(result(&cluster, "upgrade finish --yes")["version"], 8);
+    wait_until("the repeated put succeeds after the upgrade", LONG, repeat).await.unwrap();
     assert_eq!(result(&cluster, "get fix:id:1")["version"], 5, "the put was applied again");
 
     check_quota_of_0_1_5(&cluster);

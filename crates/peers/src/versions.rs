@@ -18,7 +18,7 @@ use annulus_proto::v1;
 /// The oldest state machine version that this release can apply.
 pub const MIN_MACHINE_VERSION: u16 = 1;
 /// The newest state machine version that this release can apply. Must be below 2^12. New clusters start with it.
-pub const MAX_MACHINE_VERSION: u16 = 7;
+pub const MAX_MACHINE_VERSION: u16 = 8;
 /// An existing cluster upgrades to this version automatically once all its nodes support it. Higher versions require
 /// `kvctl upgrade finish`.
 pub const DEFAULT_MACHINE_VERSION: u16 = 1;

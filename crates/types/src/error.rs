@@ -90,7 +90,7 @@ pub enum ErrorKind {
     WriterExpired,
     /// The operation id was used for a different mutation, or its result was already acknowledged.
     OpIdReused,
-    /// The session token is newer than the shard, even on the leader.
+    /// The session token is newer than the shard, even on the leader, or a request id was first used before a restore.
     HistoryLost,
     /// The requested position is older than the retained history.
     Compacted {
@@ -204,7 +204,9 @@ impl fmt::Display for ErrorKind {
             Self::Fenced { .. } => f.write_str("the fencing token is not current"),
             Self::WriterExpired => f.write_str("the writer has expired, or belongs to another shard"),
             Self::OpIdReused => f.write_str("the operation id was already used"),
-            Self::HistoryLost => f.write_str("the session token is newer than the shard"),
+            Self::HistoryLost => f.write_str(
+                "the session token is newer than the shard, or the request id is older than a restore",
+            ),
             Self::Compacted { oldest } => {
                 write!(f, "the oldest retained revision is {oldest}")
             }

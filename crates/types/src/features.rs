@@ -77,3 +77,12 @@ pub const SPREAD_VERSION: u16 = 7;
 pub const REQUEST_ID_VERSION: u16 = 7;
 /// Writer ids name their shard.
 pub const WRITER_ID_VERSION: u16 = 7;
+
+// Version 8
+
+/// A restore invalidates the request ids before it.
+pub const ID_GENERATION_VERSION: u16 = 8;
+/// A transaction with a request id is recognised with its items in any order.
+pub const ID_MARKER_VERSION: u16 = 8;
+/// A shard that has used up its budget for request ids gets more at an even rate.
+pub const ID_PACING_VERSION: u16 = 8;

@@ -29,8 +29,8 @@ const LATER_LIMITS: &[(&str, &str)] = &[
     ),
     (
         REQUEST_IDS,
-        "the shard is at its limit of 64 MiB of request ids in ten minutes; spread the writes over more keys or \
-         tags, combine them, or use a client library",
+        "the shard is at its limit of 64 to 128 MiB of request ids in ten minutes; spread the writes over more \
+         keys or tags, combine them, or use a client library",
     ),
 ];
 

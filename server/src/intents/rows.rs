@@ -15,6 +15,7 @@ use bytes::{Buf as _, Bytes};
 use prost::Message;
 
 use crate::outcome::{Report, Undecodable};
+use crate::writers::RequestHash;
 
 const ROW_VERSION: u8 = 1;
 
@@ -30,6 +31,36 @@ pub struct Attempt {
     /// The token whose leader coordinates the attempt.
     #[prost(fixed32, tag = "3")]
     pub home: u32,
+}
+
+/// A hash of a request id and of its transaction's items, whatever their order.
+///
+/// Another order can have another home, which would not find the id. A commit therefore stores its marker as an id at
+/// each other token that it writes, in the batch that unlocks the token. Every home looks the marker up, so at most one
+/// order commits (T1, W3). Entries below `ID_MARKER_VERSION` ignore markers, as older releases do.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Marker {
+    #[prost(fixed64, tag = "1")]
+    high: u64,
+    #[prost(fixed64, tag = "2")]
+    low: u64,
+}
+
+impl Marker {
+    /// The result must stay the same in all releases.
+    pub(crate) fn of(request_id: u128, whole: &Part) -> Self {
+        let mut items = whole.items.clone();
+        items.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        let mut bytes =
+            Part { namespace: whole.namespace, guards: Vec::new(), items }.encode_to_vec();
+        bytes.extend(request_id.to_be_bytes());
+        let hash = RequestHash::of(&bytes).0;
+        Self { high: (hash >> 64) as u64, low: hash as u64 }
+    }
+
+    pub(crate) fn id(self) -> u128 {
+        (u128::from(self.high) << 64) | u128::from(self.low)
+    }
 }
 
 /// The guards and items of one participant. A guard without a kind always holds, and every put has its checksum.
@@ -80,6 +111,9 @@ pub(crate) struct Intent {
     /// Whether other intents without writes may hold the token too.
     #[prost(bool, tag = "5")]
     pub(crate) is_shared: bool,
+    /// Stored if the attempt commits.
+    #[prost(message, optional, tag = "6")]
+    pub(crate) marker: Option<Marker>,
 }
 
 /// Proves that an attempt has committed, until all its writes are applied.

@@ -244,7 +244,7 @@ pub(super) fn admit(
                 (Some(id), Some(refusal)) => (Some(replay_only(id)), Some(refusal)),
                 admitted => admitted,
             };
-            let plan = Plan::of(&op, token);
+            let plan = Plan::of(&op, token, id);
             let (body, version) = match plan {
                 Some(_) if matches!(id, Some(Identity::Request { .. })) => {
                     (Bytes::new(), REQUEST_ID_VERSION.max(op.min_version()))

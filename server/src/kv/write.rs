@@ -216,6 +216,7 @@ impl PendingWrite {
             Outcome::WritersActive => Error::overloaded(Limit::ActiveWriters, SHARD_FULL_RETRY_MS),
             Outcome::ResultsFull => Error::overloaded(Limit::StoredResults, SHARD_FULL_RETRY_MS),
             Outcome::RequestIdsFull => Error::overloaded_at(REQUEST_IDS, SHARD_FULL_RETRY_MS),
+            Outcome::HistoryLost => Error::refused(ErrorKind::HistoryLost),
             Outcome::LeasesFull => Error::overloaded(Limit::Leases, SHARD_FULL_RETRY_MS),
             Outcome::Blocked { .. } | Outcome::Conflict { .. } => locked_key(),
             Outcome::IntentsFull => too_many(),

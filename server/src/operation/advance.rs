@@ -1,13 +1,13 @@
 //! Raises a shard's revision to a minimum. A restore does this first, so that the new cluster reuses no version that
 //! clients may remember from the old one. A shard that has already reached the minimum is not changed.
-//! Otherwise its watchers must list their keys again.
+//! Otherwise its watchers must list their keys again, and its request ids are no longer acknowledged.
 //!
 //! ```text
 //! kind u8 | token u32 | min revision u64
 //! ```
 
 use annulus_proto::v1;
-use annulus_types::features::ADVANCE_VERSION;
+use annulus_types::features::{ADVANCE_VERSION, ID_GENERATION_VERSION};
 use annulus_types::limits::MAX_ADVANCE_REVISION;
 use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -64,6 +64,9 @@ impl Operation for Advance {
         if editor.head.revision < self.min_revision {
             editor.head.revision = self.min_revision;
             editor.history.skip_to(self.min_revision);
+            if editor.version >= ID_GENERATION_VERSION {
+                editor.request_ids.start_generation();
+            }
         }
         editor.done(Revision(0))
     }

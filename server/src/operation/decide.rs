@@ -13,7 +13,7 @@ use prost::Message;
 use super::fields::put_message;
 use super::{Op, Operation, Scope};
 use crate::editor::{RowKey, ShardEditor};
-use crate::intents::{Attempt, CommitRecord};
+use crate::intents::{Attempt, CommitRecord, Marker};
 use crate::outcome::{Outcome, Undecodable};
 use crate::writers::RequestHash;
 
@@ -45,6 +45,9 @@ pub struct Decision {
     /// Stored on a commit, unless it is empty.
     #[prost(message, required, tag = "6")]
     pub record: CommitRecord,
+    /// The home refuses the mutation if it has this marker.
+    #[prost(message, optional, tag = "7")]
+    pub marker: Option<Marker>,
 }
 
 impl Decision {

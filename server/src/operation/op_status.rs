@@ -139,6 +139,7 @@ fn status_of(outcome: Outcome) -> MutationStatus {
         | Outcome::WritersActive
         | Outcome::ResultsFull
         | Outcome::RequestIdsFull
+        | Outcome::HistoryLost
         | Outcome::Status { .. } => MutationStatus::Failed,
     }
 }

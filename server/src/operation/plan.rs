@@ -6,8 +6,8 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_types::{Fence, Token, token_of};
 
-use super::{Decide, Decision, Fenced, Op, Scope};
-use crate::intents::Part;
+use super::{Decide, Decision, Fenced, Identity, Op, Scope};
+use crate::intents::{Marker, Part};
 use crate::outcome::Report;
 use crate::writers::RequestHash;
 
@@ -23,6 +23,8 @@ pub(crate) struct Plan {
     /// The home's part, without the fence.
     op: Op,
     fence: Option<Fence>,
+    /// Set if the mutation has a request id, and writes several tokens.
+    pub(crate) marker: Option<Marker>,
     /// The other participants. A fence on one of them is its first guard.
     pub(crate) parts: BTreeMap<Token, Part>,
     /// The encoded size of the whole mutation.
@@ -31,7 +33,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Returns `None` if `op` needs no coordinator. The plan shares no buffer with `op`.
-    pub(crate) fn of(op: &Op, home: Token) -> Option<Box<Self>> {
+    pub(crate) fn of(op: &Op, home: Token, id: Option<Identity>) -> Option<Box<Self>> {
         let (Op::Transact(_) | Op::Fenced(_)) = op else { return None };
         let Scope::Keys(namespace, keys) = op.scope() else { return None };
         if keys.iter().all(|key| token_of(key) == home) {
@@ -55,7 +57,13 @@ impl Plan {
             };
             parts.insert(token_of(&fence.key), Part { guards: vec![guard], ..empty() });
         }
+        let mut marker = None;
         if let Op::Transact(transact) = &mut op {
+            if let Some(Identity::Request { id, .. }) = id
+                && transact.part.items.iter().any(|item| token_of(&item.key) != home)
+            {
+                marker = Some(Marker::of(id, &transact.part));
+            }
             for guard in transact.part.guards.extract_if(.., |guard| token_of(&guard.key) != home) {
                 parts.entry(token_of(&guard.key)).or_insert_with(empty).guards.push(guard);
             }
@@ -63,7 +71,7 @@ impl Plan {
                 parts.entry(token_of(&item.key)).or_insert_with(empty).items.push(item);
             }
         }
-        Some(Box::new(Self { hash, op, fence, parts, bytes }))
+        Some(Box::new(Self { hash, op, fence, marker, parts, bytes }))
     }
 
     pub(crate) fn only_checks(&self) -> bool {
@@ -76,6 +84,7 @@ impl Plan {
 
     /// Completes a decision, which names the attempt and its leadership, with the votes of all participants.
     pub(crate) fn decide(&self, mut decision: Decision, votes: &BTreeMap<Token, Vote>) -> Op {
+        decision.marker = self.marker;
         let lock = self.fence.as_ref().map(|fence| token_of(&fence.key));
         let mut others = Report { attempt: decision.attempt.id, ..Report::default() };
         for (token, Vote { intent, report }) in votes {

@@ -378,6 +378,7 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         (Outcome::IntentsFull, b"\x15".to_vec()),
         (Outcome::HasLease, b"\x16".to_vec()),
         (Outcome::RequestIdsFull, b"\x17".to_vec()),
+        (Outcome::HistoryLost, b"\x18".to_vec()),
         (
             Outcome::Counted { number: -2, at },
             with_point(b"\x07\xff\xff\xff\xff\xff\xff\xff\xfe", b""),
@@ -405,5 +406,5 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         }
         assert_eq!(Outcome::decode(Bytes::from(bytes)), Ok(outcome));
     }
-    assert!(Outcome::decode(Bytes::from_static(b"\x18")).is_err());
+    assert!(Outcome::decode(Bytes::from_static(b"\x19")).is_err());
 }

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
-use annulus_types::features::{SHARING_VERSION, TRANSACTION_VERSION};
+use annulus_types::features::{ID_MARKER_VERSION, SHARING_VERSION, TRANSACTION_VERSION};
 use annulus_types::limits::{KEY_BYTES, TXN_BYTES, TXN_KEYS};
 use annulus_types::{Error, NamespaceId, Revision, Token, token_of};
 
 use super::fields::message_codec;
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::editor::{RowKey, ShardEditor};
-use crate::intents::{Attempt, Intent, Part};
+use crate::intents::{Attempt, Intent, Marker, Part};
 use crate::outcome::{Outcome, Point};
 
 pub(super) const PREPARE: u8 = 28;
@@ -36,6 +36,8 @@ pub struct Prepare {
     /// Whether the attempt may have other intents or a turn, so that waiting could deadlock (T3).
     #[prost(bool, tag = "3")]
     pub holds_locks: bool,
+    #[prost(message, optional, tag = "4")]
+    pub marker: Option<Marker>,
 }
 
 /// Removes an attempt's intent. The outcome's version is the intent's revision, or 0 if there was none.
@@ -67,6 +69,14 @@ pub struct Forget {
     pub token: u32,
     #[prost(fixed64, tag = "2")]
     pub attempt: u64,
+}
+
+impl Prepare {
+    /// The step of an attempt that may have other intents. Only a participant with writes can be another order's home.
+    pub(crate) fn new(attempt: Attempt, part: Part, marker: Option<Marker>) -> Self {
+        let marker = marker.filter(|_| !part.items.is_empty());
+        Self { attempt, part, holds_locks: true, marker }
+    }
 }
 
 /// Counts the keys of a [`Prepare`] without allocating. Decoding would turn two bytes into a whole item.
@@ -152,7 +162,7 @@ impl Operation for Prepare {
     }
 
     fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
-        let (token, Self { attempt, part, holds_locks }) = (self.part.token(), self);
+        let (token, Self { attempt, part, holds_locks, marker }) = (self.part.token(), self);
         if let Some(intent) = editor.intents.held_by(token, attempt.id) {
             let at = Point { revision: Revision(intent.revision), ..editor.point() };
             return Outcome::Transacted { report: Arc::new(intent.report.clone()), at };
@@ -171,7 +181,8 @@ impl Operation for Prepare {
         let mut report = part.evaluate(editor, keys);
         if !report.has_failed_guard() {
             let revision = editor.advance_revision().0;
-            let intent = Intent { attempt, revision, part, report, is_shared };
+            let marker = marker.filter(|_| editor.version >= ID_MARKER_VERSION);
+            let intent = Intent { attempt, revision, part, report, is_shared, marker };
             editor.intents.lock(editor.head.prefix, token, &intent, editor.batch);
             editor.set_expiring(keys, false);
             report = intent.report;

@@ -22,7 +22,7 @@ use std::ops::Range;
 
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
-use annulus_types::features::{LIGHT_EXPIRY_VERSION, WRITER_EVICTION_VERSION};
+use annulus_types::features::{ID_MARKER_VERSION, LIGHT_EXPIRY_VERSION, WRITER_EVICTION_VERSION};
 use annulus_types::limits::{GROUP_INTENT_BYTES, GROUP_SHARED_WRITERS, PURGE_KEYS, SHARD_WRITERS};
 use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
@@ -74,8 +74,12 @@ impl DecodedOp {
         let with_id = |id, token, body: Bytes| {
             let own_hash = RequestHash::of(&body);
             let op = Op::decode(body).ok().filter(Op::is_mutation);
-            let hash = if let Some(Op::Decide(decide)) = &op { decide.hash } else { own_hash };
-            (Some(MutationId { id, token, hash }), op)
+            let (hash, marker) = match &op {
+                Some(Op::Decide(decide)) => (decide.hash, decide.decision.marker),
+                _ => (own_hash, None),
+            };
+            let marker = marker.filter(|_| version >= ID_MARKER_VERSION);
+            (Some(MutationId { id, token, hash, marker }), op)
         };
         let (mutation, op) = match decoded {
             Ok(Op::Identified(Identified { id, token, body })) => {

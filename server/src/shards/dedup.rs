@@ -1,12 +1,13 @@
 //! Looks up a mutation's id before it is executed, and stores its outcome afterwards (W3).
 
 use annulus_engine::EngineError;
-use annulus_types::Token;
-use annulus_types::features::WRITER_EVICTION_VERSION;
+use annulus_types::features::{ID_MARKER_VERSION, WRITER_EVICTION_VERSION};
+use annulus_types::{Owner, Token};
 
 use super::state::{Entry, ShardState};
 use super::unreadable;
-use crate::operation::Identity;
+use crate::intents::Marker;
+use crate::operation::{Finish, Identity, Prepare};
 use crate::outcome::Outcome;
 use crate::request_ids::Executed;
 use crate::writers::{OpId, Rejection, RequestHash, Verdict};
@@ -16,6 +17,7 @@ pub(super) struct MutationId {
     pub(super) id: Identity,
     pub(super) token: Token,
     pub(super) hash: RequestHash,
+    pub(super) marker: Option<Marker>,
 }
 
 impl ShardState {
@@ -32,7 +34,10 @@ impl ShardState {
             }
             Identity::Request { id, is_replay_only } => (id, is_replay_only),
         };
-        let keys = self.request_ids.keys_of(self.head.prefix, mutation.token, id, now_ms);
+        // The marker comes first, because another order may have committed after this one failed.
+        let ids = mutation.marker.map(Marker::id).into_iter().chain([id]);
+        let keys_of = |id| self.request_ids.keys_of(self.head.prefix, mutation.token, id, now_ms);
+        let keys: Vec<_> = ids.flat_map(keys_of).collect();
         let mut found = keys.iter().find_map(|key| entry.request_rows.get(key).cloned());
         if found.is_none() {
             entry.shards.load_rows(&keys, |_, row| {
@@ -43,11 +48,33 @@ impl ShardState {
         Ok(match found {
             Some(row) => {
                 let first = Executed::decode(row).map_err(unreadable)?;
-                Some(first.answer(entry.caller, mutation.hash))
+                Some(first.answer(entry.caller, mutation.hash, self.request_ids.generation()))
             }
             None if is_replay_only => Some(Outcome::OutsideWindow),
-            None => self.request_ids.is_full(now_ms).then_some(Outcome::RequestIdsFull),
+            None => self.is_out_of_ids(mutation.token, entry).then_some(Outcome::RequestIdsFull),
         })
+    }
+
+    fn is_out_of_ids(&self, token: Token, entry: &Entry<'_>) -> bool {
+        self.request_ids.is_full(token, self.head.shard_time_ms(entry.group_time_ms), entry.version)
+    }
+
+    /// Markers count towards the budget of ids, and `Finish` cannot be refused, so `Prepare` is.
+    pub(super) fn refuses_marker(&self, prepare: &Prepare, entry: &Entry<'_>) -> bool {
+        prepare.marker.is_some()
+            && entry.version >= ID_MARKER_VERSION
+            && self.is_out_of_ids(prepare.part.token(), entry)
+    }
+
+    /// Stores the marker of the intent that `finish` is about to commit, if any.
+    pub(super) fn record_marker(&mut self, finish: &Finish, entry: &mut Entry<'_>) {
+        let token = Token(finish.token);
+        if let Some(intent) = self.intents.held_by(token, finish.attempt)
+            && let Some(marker) = intent.marker
+            && intent.revision == finish.committed
+        {
+            self.record_row((token, marker.id()), None, RequestHash(0), Outcome::OpIdReused, entry);
+        }
     }
 
     fn check_writer(
@@ -83,17 +110,23 @@ impl ShardState {
         match mutation.id {
             Identity::Writer(id) => self.writers.record(&id, mutation.hash, outcome),
             Identity::Request { id, .. } => {
-                let now_ms = self.head.shard_time_ms(entry.group_time_ms);
-                let executed = Executed { owner: entry.caller, hash: mutation.hash, outcome };
-                let (key, row) = self.request_ids.record(
-                    self.head.prefix,
-                    (mutation.token, id),
-                    now_ms,
-                    &executed,
-                );
-                entry.batch.put(key.clone(), row.clone());
-                entry.request_rows.insert(key, row);
+                self.record_row((mutation.token, id), entry.caller, mutation.hash, outcome, entry);
             }
         }
+    }
+
+    fn record_row(
+        &mut self,
+        id: (Token, u128),
+        owner: Option<Owner>,
+        hash: RequestHash,
+        outcome: Outcome,
+        entry: &mut Entry<'_>,
+    ) {
+        let (prefix, now_ms) = (self.head.prefix, self.head.shard_time_ms(entry.group_time_ms));
+        let executed = Executed { generation: self.request_ids.generation(), owner, hash, outcome };
+        let (key, row) = self.request_ids.record(prefix, id, now_ms, entry.version, &executed);
+        entry.batch.put(key.clone(), row.clone());
+        entry.request_rows.insert(key, row);
     }
 }

@@ -155,6 +155,7 @@ impl ShardState {
         ShardEditor {
             writers: &mut self.writers,
             writer_ids: &mut self.writer_ids,
+            request_ids: &mut self.request_ids,
             head: &mut self.head,
             deadlines: &mut self.deadlines,
             history: &mut self.history,
@@ -208,11 +209,17 @@ impl ShardState {
             Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, &keys, entry),
             Scope::Shard(token) if self.head.owns(token) => {
                 let keys = match &op {
+                    Op::Prepare(prepare) if self.refuses_marker(prepare, entry) => {
+                        return Ok(Outcome::RequestIdsFull);
+                    }
                     Op::Prepare(_) => {
                         self.defer_ranges(&op, entry);
                         keys
                     }
-                    Op::Finish(finish) => Cow::Owned(self.load_intent_keys(finish, entry)?),
+                    Op::Finish(finish) => {
+                        self.record_marker(finish, entry);
+                        Cow::Owned(self.load_intent_keys(finish, entry)?)
+                    }
                     _ => Cow::Owned(self.load_leased_keys(&op, entry)?),
                 };
                 self.run(op, &keys, None, entry)

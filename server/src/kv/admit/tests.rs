@@ -79,7 +79,7 @@ fn further_steps_are_validated_and_must_be_of_the_first_kind() {
         ..Part::default()
     };
     let attempt = Attempt { retries: 0, id: 1, home: 0 };
-    let prepare = Op::Prepare(op::Prepare { attempt, part, holds_locks: true });
+    let prepare = Op::Prepare(op::Prepare::new(attempt, part, None));
     let token = token_of(b"k").0;
     let finish = Op::Finish(op::Finish { token, attempt: 1, committed: 0 });
     let admit_pair = |first: &Op, second: &Op, second_token| {

@@ -189,7 +189,7 @@ fn replies_of(read: Items) -> Result<Vec<Read>, Error> {
 
 impl Coordinator {
     async fn try_read(&mut self, request: &Request) -> Result<Reads, Error> {
-        self.prepare(&request.parts()).await?;
+        self.prepare(&request.parts(), None).await?;
         // The coordinator's own reservation covers the values.
         let reads =
             request.read(&self.serving, |_| true, self.step_deadline(), &|_| Ok(())).await?;

@@ -99,7 +99,7 @@ impl Coordinator {
         term: u64,
     ) -> Result<Decided, Error> {
         let (Distributed { plan, id, owner, .. }, attempt) = (mutation, self.attempt);
-        self.prepare(&plan.parts).await?;
+        self.prepare(&plan.parts, plan.marker).await?;
         if !self.serving.transactions.enter_commit(attempt.id) {
             return Err(late(PAUSED));
         }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::until;
 use crate::counter::Counted;
-use crate::intents::{Attempt, Part};
+use crate::intents::{Attempt, Marker, Part};
 use crate::kv::admit::Context;
 use crate::kv::overload::Weight;
 use crate::operation::{Finish, Op, Prepare, Vote};
@@ -158,7 +158,7 @@ impl Coordinator {
         let guard = |key: &Bytes| v1::TxnGuard { key: key.clone(), ..Default::default() };
         let guards = part.keys().take(1).map(guard).collect();
         let part = Part { namespace: part.namespace, guards, items: Vec::new() };
-        let prepare = Prepare { attempt, part, holds_locks: false };
+        let prepare = Prepare { attempt, part, holds_locks: false, marker: None };
         serving
             .step(token, Op::Prepare(prepare), self.step_deadline())
             .await
@@ -200,7 +200,11 @@ impl Coordinator {
     }
 
     /// Collects a vote from every participant. If a failed step stores an intent after all, the resolver aborts it.
-    pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
+    pub(super) async fn prepare(
+        &mut self,
+        parts: &BTreeMap<Token, Part>,
+        marker: Option<Marker>,
+    ) -> Result<(), Error> {
         self.running = None;
         self.queue(parts).await?;
         self.running = Some(self.serving.transactions.running.add());
@@ -208,7 +212,7 @@ impl Coordinator {
         self.grant().await?;
         let (attempt, deadline) = (self.attempt, self.step_deadline());
         let steps = parts.iter().map(|(token, part)| {
-            let prepare = Prepare { attempt, part: part.clone(), holds_locks: true };
+            let prepare = Prepare::new(attempt, part.clone(), marker);
             (*token, Op::Prepare(prepare))
         });
         let steps = steps.collect();

@@ -50,13 +50,14 @@ pub(super) fn decided(op: Op) -> Op {
         holds_locks: true,
         is_fenced: true,
         record,
+        marker: None,
     };
     Op::Decide(Box::new(Decide { hash: RequestHash(9), decision, op }))
 }
 
 fn prepare(namespace: u32, guards: Vec<v1::TxnGuard>, items: Vec<v1::TxnItem>) -> Op {
     let part = Part { namespace, guards, items };
-    Op::Prepare(Prepare { attempt: ATTEMPT, part, holds_locks: true })
+    Op::Prepare(Prepare::new(ATTEMPT, part, None))
 }
 
 pub(super) fn pinned() -> Vec<(Op, &'static [u8])> {
@@ -102,8 +103,10 @@ pub(super) fn pinned() -> Vec<(Op, &'static [u8])> {
 }
 
 #[test]
-fn request_hash_is_stable() {
-    let plan = Plan::of(&transaction(), token_of(b"k")).unwrap();
+fn request_hash_and_marker_are_stable() {
+    let id = crate::operation::Identity::Request { id: 7, is_replay_only: false };
+    let plan = Plan::of(&transaction(), token_of(b"k"), Some(id)).unwrap();
+    assert_eq!(plan.marker.unwrap().id(), 0x146e_b759_b65c_ec0f_6052_5f98_f5e6_557a);
     let Op::Decide(decide) = plan.decide(Decision::default(), &[].into()) else {
         panic!("no decision")
     };

@@ -2,7 +2,7 @@
 
 use annulus_engine::key::Table;
 use annulus_proto::v1;
-use annulus_types::features::REQUEST_ID_VERSION;
+use annulus_types::features::{ID_GENERATION_VERSION, ID_PACING_VERSION, REQUEST_ID_VERSION};
 
 use super::dedup::with_id;
 use super::incr_and_batch::incr;
@@ -70,11 +70,83 @@ fn full_period_and_full_prefix_reject_only_new_ids() {
     let first = fixture.one(once(1, &write));
     let outcomes = fixture.all([wrap(1, true, &write), wrap(2, true, &write)]);
     assert_eq!(outcomes, [first.clone(), Outcome::OutsideWindow]);
-    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0);
+    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0, 64);
     assert_eq!(fixture.all([once(1, &write), once(2, &write)]), [first, Outcome::RequestIdsFull]);
     assert_eq!(version(&fixture.one(write.clone())), 2);
     fixture.idle_for(PERIOD_MS);
     assert_eq!(version(&fixture.one(once(2, &write))), 3);
+}
+
+#[test]
+fn busy_key_is_slowed_down_and_leaves_room_for_others() {
+    let mut fixture = Fixture { version: ID_PACING_VERSION, ..Fixture::new() };
+    let first = fixture.one(once(1, &incr("busy", 1)));
+    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0, 64);
+    let mut ids = 2..;
+    let mut accepted = |fixture: &mut Fixture, name: &str, count| {
+        let outcomes = fixture.all(ids.by_ref().take(count).map(|id| once(id, &incr(name, 1))));
+        outcomes.iter().filter(|outcome| **outcome != Outcome::RequestIdsFull).count()
+    };
+    assert_eq!(accepted(&mut fixture, "busy", 1), 0);
+    for _ in 0..3 {
+        // The delay that a refusal asks for.
+        fixture.idle_for(1_000);
+        let busy = accepted(&mut fixture, "busy", 2_000);
+        assert!((500..1_500).contains(&busy), "{busy}");
+        fixture = Fixture {
+            version: ID_PACING_VERSION,
+            later_ms: fixture.later_ms,
+            ..fixture.restarted()
+        };
+        assert!(accepted(&mut fixture, "busy", 2_000) < 20, "a restart does not free the reserve");
+        for other in 0..100 {
+            assert_eq!(accepted(&mut fixture, &format!("other {other}"), 1), 1);
+        }
+        accepted(&mut fixture, "busy", 2_000);
+    }
+    assert_eq!(fixture.one(once(1, &incr("busy", 1))), first);
+}
+
+fn advance(to: u64) -> Op {
+    Op::Advance(op::Advance { token: Token(0), min_revision: Revision(to) })
+}
+
+#[test]
+fn ids_from_before_a_restore_are_neither_applied_nor_acknowledged() {
+    let upgraded = |fixture| Fixture { version: ID_GENERATION_VERSION, ..fixture };
+    let mut fixture = current(Fixture::new());
+    let old = [once(1, &incr("n", 1)), once(2, &cas("n", Expect::Absent, "0"))];
+    let first = fixture.all(old.clone());
+    fixture.one(advance(100));
+    fixture = upgraded(fixture);
+    fixture.all([advance(0), advance(100)]);
+    assert_eq!(fixture.all(old.clone()), first, "the revision was raised before the upgrade");
+
+    let new = once(3, &incr("n", 1));
+    let second = fixture.all([advance(200), delete("n"), new.clone(), advance(200)]).remove(2);
+    let copy = Fixture { index: fixture.index, ..upgraded(Fixture::new()) };
+    install(&copy, files_of(&fixture));
+    for mut replica in [copy, upgraded(fixture.restarted())] {
+        assert_eq!(replica.all(old.clone()), vec![Outcome::HistoryLost; 2]);
+        assert_eq!(replica.one(new.clone()), second);
+        assert_eq!(replica.all([advance(300), new.clone()])[1], Outcome::HistoryLost);
+        assert_eq!(replica.values(["n"]), ["1"]);
+    }
+}
+
+#[test]
+fn empty_table_forgets_its_generation_on_every_replica() {
+    let mut fixture = Fixture { version: ID_GENERATION_VERSION, ..Fixture::new() };
+    fixture.all([once(1, &put("a", "1")), advance(100)]);
+    fixture.idle_for(2 * PERIOD_MS);
+    assert_eq!(stored(&fixture), []);
+    let Fixture { index, later_ms, version, .. } = fixture;
+    let mut twin = Fixture { index, later_ms, version, ..Fixture::new() };
+    install(&twin, files_of(&fixture));
+    for replica in [&mut fixture, &mut twin] {
+        replica.one(once(1, &put("a", "1")));
+    }
+    assert_eq!(stored(&twin), stored(&fixture));
 }
 
 #[test]
@@ -116,7 +188,14 @@ fn rows_keep_their_layout() {
     let name = [&[0, 0, 0, 3][..], &token, &7_u128.to_be_bytes()].concat();
     let hash = crate::writers::RequestHash::of(&write.encode()).0.to_be_bytes();
     let row = [&[2][..], &[9; 16], &hash, &[1], &[0; 9]].concat();
-    assert_eq!(stored(&fixture), [(Bytes::new(), head.into()), (name.into(), row.into())]);
+    assert_eq!(stored(&fixture), [(Bytes::new(), head.into()), (name.into(), row.clone().into())]);
+
+    fixture.version = ID_GENERATION_VERSION;
+    fixture.all([advance(100), by(9, &once(8, &write))]);
+    let periods = [&[0, 0, 0, 1, 0, 0, 0, 3][..], &155_u64.to_be_bytes()].concat();
+    let head = [&[2, 0, 0, 0, 1][..], &token, &[0; 8], &periods].concat();
+    let values: Vec<_> = stored(&fixture).into_iter().map(|(_, value)| value).collect();
+    assert_eq!(values, [head, row.clone(), [&[3, 0, 0, 0, 1][..], &row].concat()]);
 }
 
 fn open_in(fixture: &mut Fixture, token: Token) -> u64 {

@@ -2,6 +2,7 @@
 
 mod interleavings;
 mod items;
+mod orders;
 mod ranges;
 mod sharing;
 
@@ -78,13 +79,18 @@ struct Run {
 impl Run {
     fn new(id: u64, request: &v1::TxnRequest, fence: Option<Fence>) -> Self {
         let home = request.clone().into_call().token();
-        let plan = Plan::of(&validated(request, fence).0, home).unwrap();
+        let plan = Plan::of(&validated(request, fence).0, home, None).unwrap();
         Self { plan, attempt: Attempt { retries: 0, id, home: home.0 }, votes: BTreeMap::new() }
     }
 
     fn prepares(&self) -> Vec<Op> {
         let (attempt, holds_locks) = (self.attempt, self.plan.parts.len() > 1);
-        let prepare = |part| Op::Prepare(op::Prepare { attempt, part, holds_locks });
+        let prepare = |part| {
+            Op::Prepare(op::Prepare {
+                holds_locks,
+                ..op::Prepare::new(attempt, part, self.plan.marker)
+            })
+        };
         self.plan.parts.values().cloned().map(prepare).collect()
     }
 

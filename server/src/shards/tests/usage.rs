@@ -40,6 +40,7 @@ fn prepare(id: u64, name: &str, value: Option<&str>) -> Op {
         attempt: Attempt { retries: 0, id, home: 0 },
         part,
         holds_locks: false,
+        marker: None,
     })
 }
 

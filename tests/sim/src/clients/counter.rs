@@ -1,7 +1,8 @@
 //! The counter workload. An increment that is applied twice shows up in the sum.
 //!
 //! A client without writers gives every other increment a request id instead. Before it does, it repeats one that was
-//! acknowledged, perhaps several leaders, splits or merges ago.
+//! acknowledged, perhaps several leaders, splits or merges ago. It also sends a transaction on two further counters in both
+//! orders at once, with one id.
 
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use crate::requests::{OpResult, classify_error};
 
 /// Number of counter keys. They are only ever incremented.
 const COUNTER_KEYS: u64 = 3;
+
+/// The counters that transactions increment together.
+const PAIR: [&str; 2] = ["tally-left", "tally-right"];
 
 fn counter_name(index: u64) -> String {
     format!("tally-{index}")
@@ -36,6 +40,7 @@ impl Client {
         let has_id = !has_writers(self.id) && self.request_ids.increments.is_multiple_of(2);
         if has_id {
             Box::pin(self.repeat_increment()).await;
+            Box::pin(self.race_orders()).await;
         }
         let name = counter_name(self.random.below(COUNTER_KEYS));
         let prior_sum = self.world.seen.lock().counters.sent(&name);
@@ -78,6 +83,53 @@ impl Client {
         }
     }
 
+    /// Increments the counters with one transaction, and returns their sums in the same order.
+    async fn increment_pair(&self, names: [&str; 2], id: u128) -> Result<Vec<i64>, Error> {
+        let header =
+            v1::RequestHeader { op: Some(v1::OpId::of_request_id(id)), ..Default::default() };
+        let items = names.map(|name| v1::TxnItem {
+            key: name.to_owned().into(),
+            kind: v1::TxnKind::Incr.into(),
+            delta: 1,
+            ..Default::default()
+        });
+        let txn = v1::TxnRequest {
+            header: Some(header),
+            items: items.into(),
+            guards: Vec::new(),
+            results: true,
+        };
+        match self.library.forward(Call::Txn(txn), OP_TIMEOUT).await? {
+            Answer::Transacted(reply) => {
+                Ok(reply.results.iter().map(v1::TxnResult::value).collect())
+            }
+            other => panic!("a transaction was answered with {other:?}"),
+        }
+    }
+
+    /// Both orders count as one increment, so a second commit exceeds the number that were sent.
+    async fn race_orders(&self) {
+        let id = (u128::from(self.id) << 64) | u128::from(self.request_ids.increments);
+        let prior_sums = PAIR.map(|name| self.world.seen.lock().counters.sent(name));
+        let (forward, backward) = tokio::join!(
+            self.increment_pair(PAIR, id),
+            self.increment_pair([PAIR[1], PAIR[0]], id)
+        );
+        let backward = backward.map(|sums| vec![sums[1], sums[0]]);
+        let results = [forward, backward].map(|result| result.map_err(|error| error.kind.name()));
+        self.trace(format_args!("the pair was incremented in both orders: {results:?}"));
+        if results.iter().all(Result::is_ok) || results == [Err("OpIdReused"), Err("OpIdReused")] {
+            let detail = format!("two orders of one transaction returned {results:?}");
+            self.report(Some(Violation::new("W3 exactly once", detail)));
+        }
+        for sums in results.iter().flatten() {
+            for ((name, prior_sum), sum) in PAIR.iter().zip(prior_sums).zip(sums) {
+                let violation = self.world.seen.lock().counters.added(name, prior_sum, *sum);
+                self.report(violation);
+            }
+        }
+    }
+
     async fn repeat_increment(&self) {
         let acknowledged = &self.request_ids.acknowledged;
         if acknowledged.is_empty() {
@@ -99,7 +151,7 @@ impl Client {
     }
 
     pub(crate) async fn check_counters(&self, limit: Duration) {
-        for name in (0..COUNTER_KEYS).map(counter_name) {
+        for name in (0..COUNTER_KEYS).map(counter_name).chain(PAIR.map(str::to_owned)) {
             let violation = match self.library.incr(name.clone(), 0).deadline(limit).await {
                 Ok(counted) => {
                     let sum = counted.sum().unwrap_or_default();

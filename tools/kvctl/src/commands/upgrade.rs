@@ -23,8 +23,9 @@ After all nodes have been restarted with a new release, the cluster keeps its st
 still go back to the old release. `finish` switches to the new version, which newer features need. Version 3
 adds access control, watches and leases. With version 4, idle clients make room in a full writer table.
 Version 5 adds scans in transactions, quotas, leader zones and a changeable replication factor. Version 6 adds
-balancing by size and load. With version 7, watch history shrinks before a disk is full. This cannot be undone.
-New clusters start with the newest version.
+balancing by size and load. With version 7, watch history shrinks before a disk is full. With version 8,
+request ids are safe across restores and reordered steps. This cannot be undone. New clusters start with the
+newest version.
 
 Examples:
   kvctl upgrade status

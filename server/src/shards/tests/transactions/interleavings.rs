@@ -111,8 +111,12 @@ fn prepare_waits_unless_it_has_other_locks_and_a_lower_priority() {
         [(0, 4, true, false), (0, 6, true, true), (1, 4, true, true), (0, 4, false, true)]
     {
         let attempt = Attempt { retries, id, home: 0 };
-        let outcome =
-            fixture.one(Op::Prepare(op::Prepare { attempt, part: part.clone(), holds_locks }));
+        let outcome = fixture.one(Op::Prepare(op::Prepare {
+            attempt,
+            part: part.clone(),
+            holds_locks,
+            marker: None,
+        }));
         let aborts = matches!(outcome, Outcome::Conflict { .. });
         let waiting = Outcome::Blocked { takes_lock: true, holds_locks, token: token_of(b"b") };
         assert_eq!((outcome == waiting, aborts), (waits, !waits), "{attempt:?}");

@@ -12,7 +12,7 @@ use crate::process::wait_until;
 use crate::secure::Operator;
 
 /// The state machine version of the new binary.
-pub(super) const NEW_VERSION: u64 = 7;
+pub(super) const NEW_VERSION: u64 = 8;
 /// The state machine version that a range delete needs.
 const DELETE_VERSION: u64 = 3;
 const PREFIX: &str = "obsolete/";

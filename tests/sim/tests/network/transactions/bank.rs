@@ -204,7 +204,7 @@ impl Bank {
         let attempt = Attempt { retries: 0, id: 1, home: self.token(3).0 };
         let key = part.items.first().map_or_else(|| &part.guards[0].key, |item| &item.key);
         let token = token_of(key);
-        let prepare = Op::Prepare(Prepare { attempt, part, holds_locks: false });
+        let prepare = Op::Prepare(Prepare { attempt, part, holds_locks: false, marker: None });
         Box::pin(step(self.connect(1).await, token, prepare)).await;
     }
 
@@ -224,7 +224,7 @@ impl Bank {
             let guard = v1::TxnGuard { key: self.key(account).into(), ..Default::default() };
             let part = Part { guards: vec![guard], ..Part::default() };
             let attempt = Attempt { retries: 0, id, home: token.0 };
-            Op::Prepare(Prepare { attempt, part, holds_locks: true })
+            Op::Prepare(Prepare { attempt, part, holds_locks: true, marker: None })
         };
         send(share(FIRST)).await;
         // The priorities fall, so a closed lock refuses an attempt instead of making it wait.
