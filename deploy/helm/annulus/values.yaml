@@ -39,7 +39,7 @@ resources:
   requests:
     cpu: 500m
 
-# One volume per node. Kubernetes does not allow changing these values later.
+# One volume per node. These values cannot be changed once the claims have their volumes.
 storage:
   size: 20Gi
   # Empty selects the default class.
@@ -173,10 +173,15 @@ networkPolicy:
   clients: []
   monitoring: []
 
-# `DoNotSchedule` makes a rule strict. A strict zone rule needs a zone label on every Kubernetes node.
+# For the nodes and the Redis gateways. `DoNotSchedule` makes a rule strict. A strict zone rule needs a zone label on
+# every Kubernetes node.
 spread:
   zones: ScheduleAnyway
   hosts: ScheduleAnyway
+
+# `helm upgrade` fails if it would stop a ready pod while another is down. Its error names a Helm revision. Set that
+# number here to upgrade anyway, and accept an outage. Later upgrades are checked again, also with --reuse-values.
+unsafeUpgradeRevision: 0
 
 # Peers cannot reach a new pod until cached DNS records of its old address expire, after 30 s with CoreDNS.
 # The pod stays unready for this long, so that neither an update nor an eviction stops the next pod too early.

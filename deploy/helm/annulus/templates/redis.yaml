@@ -35,6 +35,17 @@ spec:
       {{- with include "annulus.serviceAccount" . }}
       serviceAccountName: {{ quote . }}
       {{- end }}
+      topologySpreadConstraints:
+        {{- range $key, $rule := dict "topology.kubernetes.io/zone" .Values.spread.zones "kubernetes.io/hostname" .Values.spread.hosts }}
+        - topologyKey: {{ $key }}
+          maxSkew: 1
+          whenUnsatisfiable: {{ $rule }}
+          labelSelector:
+            matchLabels: {{- $labels | nindent 14 }}
+          # Neither the pods that an update replaces nor tainted machines may keep a gateway from starting.
+          matchLabelKeys: [pod-template-hash]
+          nodeTaintsPolicy: Honor
+        {{- end }}
       containers:
         - name: redis
           {{- include "annulus.container" . | nindent 10 }}
@@ -75,4 +86,17 @@ spec:
   ports:
     - {name: redis, port: 6379}
     - {name: http, port: 7402}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}-redis
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  # An unready gateway serves no client, and has no data.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
 {{- end }}

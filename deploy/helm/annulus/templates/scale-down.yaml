@@ -2,7 +2,9 @@
 {{- range $step, $hooks := dict "drain" "pre-upgrade,pre-rollback" "remove" "post-upgrade,post-rollback" }}
 {{- /* The autoscaler may act during an upgrade, which leaves the count alone. Only a rollback needs the jobs then. */}}
 {{- $_ := include "annulus.replicas" $ }}
-{{- if $.Release.LiveReplicas }}
+{{- /* An upgrade that recreates the pods has nothing to drain. */}}
+{{- $recreates := (include "annulus.live" $ | fromJson).recreates }}
+{{- if or $.Release.LiveReplicas (and $recreates (eq $step "drain")) }}
 {{- $hooks = $hooks | splitList "," | last }}
 {{- end }}
 {{- $args := list "statefulset" $step "--name" $name "--domain" (include "annulus.domain" $) "--replicas" (include "annulus.replicas" $) }}
