@@ -1,24 +1,18 @@
-"""Checks the chart's manifests without running pods: lint, API validation and the NetworkPolicy."""
+"""Checks the chart's manifests without running pods: lint, API validation, the NetworkPolicy and spreading."""
 
+import argparse
 import json
 import re
-import time
-from pathlib import Path
 from typing import Any
 
-from kube.control_plane import attempt, run
-
-DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
-CHART = DEPLOY / "helm/annulus"
-NAMESPACE = "db"
-HELM = ("helm", f"--namespace={NAMESPACE}")
-KUBECTL = ("kubectl", f"--namespace={NAMESPACE}")
-STARTED = time.monotonic()
+from kube import release
+from kube.commands import CHART, HELM, KUBECTL, attempt, create, expect, run, wait_until
 
 SOURCES = (
     "networkPolicy.clients[0].podSelector.matchLabels.app=shop,"
     "networkPolicy.monitoring[0].podSelector.matchLabels.app=prometheus"
 )
+POD_CHECKSUM = "annulus/pod-checksum"
 AUTOSCALE = "autoscale.enabled=true,autoscale.policy=max-nodes = 5"
 LOG = "backup.enabled=true,backup.log.enabled=true"
 VALID = {
@@ -53,6 +47,7 @@ INVALID = {
     "init.auth=true,tls.enabled=true,tls.mode=dial": "init.auth: needs",
     "init.auth=true,tls.enabled=true,init.enabled=false": "init.auth: needs",
     "readinessNeedsLeader=no": "readinessNeedsLeader",
+    "unsafeUpgradeRevision=true": "unsafeUpgradeRevision",
     "memory=1G": "memory: expected a size",
     "memory=auto": "memory: expected a size",
     "storage.size=big": "storage.size: expected a size",
@@ -90,14 +85,8 @@ INVALID = {
 }
 
 
-def expect(what: str, expected: object, actual: object) -> None:
-    if expected != actual:
-        raise AssertionError(f"{what}: expected {expected!r}, got {actual!r}")
-    print(f"ok ({time.monotonic() - STARTED:.0f} s): {what}", flush=True)
-
-
-def render(release: str, values: str) -> list[Any]:
-    manifests = run(*HELM, "template", release, CHART, f"--set={values}")
+def render(name: str, values: str) -> list[Any]:
+    manifests = run(*HELM, "template", name, CHART, f"--set={values}")
     objects = run(*KUBECTL, "create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifests)
     return [json.loads(text) for text in re.findall(r"(?ms)^{.*?^}", objects)]
 
@@ -145,7 +134,8 @@ def check_network_policy() -> None:
 def check_gateway_isolation() -> None:
     without, objects = (render("annulus", f"tls.enabled=true,{values}") for values in ("", "redis.enabled=true"))
     added = {item["kind"]: item["spec"] for item in objects if item not in without}
-    expect("gateways are off by default, and change no other object", ["Deployment", "Service"], sorted(added))
+    kinds = ["Deployment", "PodDisruptionBudget", "Service"]
+    expect("gateways are off by default, and change no other object", kinds, sorted(added))
     pod = added["Deployment"]["template"]
     selectors = [item["spec"]["selector"] for item in without if "selector" in item.get("spec", {})]
     matching = [it for it in selectors if it.get("matchLabels", it).items() <= pod["metadata"]["labels"].items()]
@@ -169,13 +159,34 @@ def check_readiness_probe() -> None:
     probe = nodes["containers"][0]["readinessProbe"]["httpGet"]
     expect("readinessNeedsLeader selects the serving check", "/readyz?serving", probe["path"])
     probe["path"] = "/readyz"
+    for item in without + objects:
+        if item["kind"] == "StatefulSet":
+            del item["spec"]["template"]["metadata"]["annotations"][POD_CHECKSUM]
     expect("it is off by default, and changes nothing else", without, objects)
 
 
-def check_manifests(released_chart: Path) -> None:
+def check_spreading() -> None:
+    """The scheduler places the pods on machines that have no kubelet. Without the rules, it would prefer zone a."""
+    for name in ("a1", "a2", "a3", "a4", "b1", "c1"):
+        labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": name[0]}
+        size = 64 if name.startswith("a") else 1
+        status = {"allocatable": {"cpu": str(size), "memory": f"{size}Gi", "pods": "100"}}
+        create("Node", {"name": name, "labels": labels}, status=status)
+    release.install("spread.zones=DoNotSchedule,spread.hosts=DoNotSchedule,redis.enabled=true,redis.replicas=3")
+
+    def zones(component: str) -> list[str]:
+        return sorted(pod["spec"]["nodeName"][0] for pod in release.pods(component) if "nodeName" in pod["spec"])
+
+    wait_until("all pods are scheduled", lambda: len(zones("node") + zones("redis")) == 6)
+    for component in ("node", "redis"):
+        expect(f"the {component} pods spread over the zones", ["a", "b", "c"], zones(component))
+
+
+def check_manifests(options: argparse.Namespace) -> None:
+    early_chart = release.with_early_values()
     for name, values in VALID.items():
         run("helm", "lint", "--strict", CHART, f"--set={values}")
-        for chart, defaults in ((CHART, "current"), (released_chart, "released")):
+        for chart, defaults in ((CHART, "current"), (early_chart, "early")):
             manifests = run(*HELM, "template", "a" * 37, chart, f"--set={values}")
             flags = ("--dry-run=server", "--validate=strict", "--filename=-")
             result = attempt(*KUBECTL, "create", *flags, stdin=manifests)
@@ -185,3 +196,4 @@ def check_manifests(released_chart: Path) -> None:
     check_network_policy()
     check_gateway_isolation()
     check_autoscaler_isolation()
+    check_spreading()

@@ -7,8 +7,8 @@ from typing import Any
 
 import yaml
 
-from kube.control_plane import attempt, run
-from kube.manifests import AUTOSCALE, CHART, DEPLOY, HELM, INVALID, LOG, SOURCES, expect
+from kube.commands import CHART, DEPLOY, HELM, attempt, expect, run
+from kube.manifests import AUTOSCALE, INVALID, LOG, POD_CHECKSUM, SOURCES
 
 COMPONENT = "app.kubernetes.io/component"
 EVERY_POD = (
@@ -43,6 +43,8 @@ def check_pod_metadata(chart: Path) -> None:
     file = f"podLabels: {given}\ncommonPodAnnotations: {given}\npodAnnotations: {{team: 7}}"
     without, objects = render(chart, EVERY_POD), render(chart, EVERY_POD, file)
     pods = pods_of(objects)
+    checksums = {pods_of(found)["node"]["metadata"]["annotations"].pop(POD_CHECKSUM) for found in (without, objects)}
+    expect("the checksum of a node's pod covers its metadata", 2, len(checksums))
     for name in PODS:
         own, found = pods_of(without)[name]["metadata"], pods[name]["metadata"]
         annotations = own.get("annotations", {}) | strings | ({"team": "7"} if name == "node" else {})
@@ -153,10 +155,10 @@ def check_service_monitors(chart: Path) -> None:
     expect("the labels and the interval apply", ("1", "20s"), (labels["release"], endpoints["node"]["interval"]))
 
 
-def check_values(released_chart: Path) -> None:
+def check_values(early_chart: Path) -> None:
     for values, message in INVALID.items():
         expect(f"{values} is refused", True, message in attempt("helm", "template", CHART, f"--set={values}").stderr)
-    for chart in (CHART, released_chart):
+    for chart in (CHART, early_chart):
         check_pod_metadata(chart)
         check_service_account(chart)
         check_names(chart)
