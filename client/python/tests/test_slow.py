@@ -77,6 +77,7 @@ def test_a_long_scan_does_not_divert_lookups(cluster: Cluster, slow: Proxy, cloc
 
 def test_a_slow_endpoint_is_preferred_to_a_failed_one(cluster: Cluster, slow: Proxy, clock: Clock) -> None:
     with proxy_to(cluster.endpoints[1]) as broken, annulus.connect([slow.endpoint, broken.endpoint]) as client:
+        broken.calls.clear()
         slow.rules["MultiGet"] = clock.stall
         broken.rules["MultiGet"] = lose_request
         for _ in range(5):
@@ -103,6 +104,7 @@ def test_writes_follow_to_a_measured_endpoint_and_apply_once(cluster: Cluster, s
         proxy_to(cluster.endpoints[1]) as other,
         annulus.connect([slow.endpoint, other.endpoint], timeout=PATIENCE, forwarding=True) as client,
     ):
+        other.calls.clear()
         slow.rules["MultiGet"] = clock.stall
         client.multi_get(["slow"])
         assert client.incr("slow/count") == 1

@@ -22,6 +22,7 @@ import grpc
 from google.protobuf.message import Message
 
 from . import _pb as pb
+from ._agreement import SECOND_ANSWER_WAIT_S, Poll
 from ._channel import BOM, Channel, File, Tls
 from ._discovery import Discovery
 from ._endpoints import OPTIONS, Endpoint, Endpoints, Use
@@ -52,6 +53,7 @@ from ._types import Duration, seconds
 Reply = TypeVar("Reply", bound=Message)
 Token = str | Callable[[], str]
 
+_DISAGREEMENT_PAUSE_S = 0.25
 _MAX_TOKEN_BYTES = 32 << 10
 _MAX_RENEWAL_PAUSE_S = 0.1
 _PROBE_INTERVAL_S = 4.0
@@ -138,6 +140,7 @@ class Cluster:
         """The thread or task that closed the client."""
         self.closed = runtime.signal()
         self._is_closed = False
+        self._tls = tls
         self._bearer = _Bearer(token)
         self._open_direct = None if forwarding else lambda runtime, address: Channel(runtime, tls, OPTIONS, address)
         self._router: Router | None = None
@@ -163,13 +166,35 @@ class Cluster:
             self.refusal = str(error)
 
     async def _identify(self, retry: "Retry") -> None:
-        table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, retry)
+        table = await self._agreed_table(retry)
         self.id, self.shards, self.refusal = table.cluster_id, len(table.shards), None
         if self._open_direct:
             router = Router(self.runtime, self._open_direct, table)
             self._router = self._router or router
             if self._router is router and not self._is_closed:
                 self._discovery = Discovery(self.runtime, router, self.endpoints, self._bearer.background_metadata)
+
+    async def _agreed_table(self, retry: "Retry") -> pb.RoutingTable:
+        """The first routing table. It decides on the client's cluster, so the other endpoints must agree with it."""
+        addresses = [it.address for it in self.endpoints.given]
+        while True:
+            self.check_open()
+            metadata = self._bearer.metadata() if len(addresses) > 1 else ()
+            poll = Poll(self.runtime, self._tls, addresses, metadata, retry.deadline)
+            try:
+                # The other lookups and handshakes overlap with the call.
+                await poll.ask_all_but(self.endpoints.current.address)
+                table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, retry)
+                problem = await poll.contradiction(retry.endpoint.address, table.cluster_id)
+            finally:
+                await self.runtime.finish(poll.close())
+            if problem is None:
+                return table
+            await self.endpoints.reconnect(retry.endpoint)
+            # A poll that is short of time could miss the contradiction.
+            if now() + _DISAGREEMENT_PAUSE_S + 2 * SECOND_ANSWER_WAIT_S > retry.deadline:
+                raise Unavailable(problem)
+            await self.closed.wait(_DISAGREEMENT_PAUSE_S)
 
     async def check_role(self, retry: "Retry") -> None:
         """Completes `connect` for a user who had no role then, or raises `Forbidden`."""
@@ -254,9 +279,13 @@ class Cluster:
     def failure(self, error: grpc.RpcError, endpoint: Endpoint, channel: Channel) -> Error:
         """The error of an attempt on `channel`. It is transient if a spare or renewed TLS files may help."""
         failure = from_rpc(error, endpoint.address)
-        # Spares are worth waiting for, because a survey drops them once another cluster has taken this one's place.
-        if isinstance(failure, WrongCluster) and failure._actual != self.id and self.endpoints.spares:
-            return Unavailable(str(failure))
+        if isinstance(failure, WrongCluster) and failure._actual != self.id:
+            if not self.is_inherited:
+                # Only a new channel follows a corrected DNS record.
+                self.endpoints.reopen(endpoint, channel)
+            # Spares are worth waiting for, because a survey drops them once another cluster has taken this one's place.
+            if self.endpoints.spares:
+                return Unavailable(str(failure))
         if self.is_inherited or not isinstance(failure, OutcomeUnknown | Unauthenticated) or not channel.is_outdated():
             return failure
         self.endpoints.reopen(endpoint, channel)

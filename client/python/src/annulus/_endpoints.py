@@ -1,7 +1,7 @@
 """The endpoints of a client and their channels: the given ones, and the spares that `Discovery` has found.
 
 gRPC cannot change the certificate of a channel. A channel that fails is therefore replaced if the TLS files have
-changed. Its last user closes it, and likewise the channels of a former spare.
+changed, and so is one that leads to another cluster. Its last user closes it, and likewise those of a former spare.
 """
 
 import enum
@@ -160,6 +160,12 @@ class Endpoints:
             if not self._is_closed and self._has(endpoint) and channel in endpoint.channels:
                 endpoint.channels[endpoint.channels.index(channel)] = channel.reopened()
                 self._replaced.add(channel)
+
+    async def reconnect(self, endpoint: Endpoint) -> None:
+        """Makes the next call to `endpoint` look its name up again."""
+        channel = endpoint.channels[Use.CALLS]
+        self.reopen(endpoint, channel)
+        await self.release(channel, None)
 
     def _has(self, endpoint: Endpoint) -> bool:
         return endpoint in self.given or endpoint in self.spares

@@ -11,6 +11,7 @@ Invariants:
 
 import asyncio
 import inspect
+import ipaddress
 import logging
 import math
 import os
@@ -32,6 +33,8 @@ Metadata = tuple[tuple[str, str], ...]
 PROBE = "annulus-probe", "1"
 _LINK_FAILURES = OutcomeUnknown, WrongCluster, Unauthenticated
 _PROBE_TIMEOUT_S = 3.0
+# A probe's new channel looks its name up anew, which takes 5 s or more if the first name server is dead.
+_SLOW_NAME_TIMEOUT_S = 15.0
 # A burst on a new client waits this long for the first probe, because forwarding it would take longer.
 _PROBE_WAIT_S = 0.1
 # A call that is cancelled after this long counts as a timeout, as `asyncio.timeout` would otherwise hide a silent node.
@@ -58,6 +61,14 @@ class _Link:
     unsent: dict[object, Pipeline] = field(default_factory=dict)
 
 
+def _has_name(address: str) -> bool:
+    try:
+        ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return True
+    return False
+
+
 class Router:
     def __init__(self, runtime: Runtime, open: Callable[[Runtime, str], Any], table: pb.RoutingTable) -> None:
         leaders = {it.id: it.leader or it.home for it in table.groups}
@@ -79,6 +90,8 @@ class Router:
         self._links: dict[int, _Link] = {}
         self._connected: set[_Link] = set()
         self._short_lived: set[Any] = set()
+        self._slow_names: set[str] = set()
+        """The addresses with a host name whose last probe did not end within the usual timeout."""
         self._tasks: set[Signal] = set()
         self._is_closed = False
 
@@ -109,7 +122,7 @@ class Router:
         channel = self._open(runtime, address)
         try:
             self._short_lived.add(channel)
-            return await self._routes(channel, metadata)
+            return await self._first_routes(channel, address, metadata)
         finally:
             self._short_lived.discard(channel)
             if os.getpid() == self._process:
@@ -234,24 +247,38 @@ class Router:
     async def _probe(self, link: _Link, metadata: Metadata, endpoint: Any) -> None:
         if endpoint:
             with suppress(grpc.RpcError):
-                table, _ = await self._routes(endpoint, metadata)
+                table, _ = await self._routes(endpoint, metadata, _PROBE_TIMEOUT_S)
                 self._addresses = {it.id: it.addr for it in table.nodes}
         if not (address := self._addresses.get(link.node)):
             raise Unavailable("it is not in the routing table")
         self._check_open()
         link.channel = self._open(self._runtime, address)
         self._connected.add(link)
-        _, headers = await self._routes(link.channel, (*metadata, PROBE))
+        _, headers = await self._first_routes(link.channel, address, (*metadata, PROBE))
         if headers.get("annulus-node") != str(link.node):
             raise Unavailable("the address leads to another node, or to one that is too old to identify itself")
         with self._mutex:
             link.is_up, link.backoff = link.retry_at == math.inf, _MIN_BACKOFF_S
 
-    async def _routes(self, channel: Any, metadata: Metadata) -> tuple[pb.RoutingTable, dict[str, str]]:
+    async def _first_routes(
+        self, channel: Any, address: str, metadata: Metadata
+    ) -> tuple[pb.RoutingTable, dict[str, str]]:
+        """Like `_routes`, on a new channel. If a name has timed out, its next probe has time for a slow lookup."""
+        start, limit = now(), _SLOW_NAME_TIMEOUT_S if address in self._slow_names else _PROBE_TIMEOUT_S
+        try:
+            return await self._routes(channel, metadata, limit)
+        finally:
+            # gRPC's clock may end the call slightly early.
+            if now() - start > 0.9 * _PROBE_TIMEOUT_S and _has_name(address):
+                self._slow_names.add(address)
+            else:
+                self._slow_names.discard(address)
+
+    async def _routes(self, channel: Any, metadata: Metadata, limit: float) -> tuple[pb.RoutingTable, dict[str, str]]:
         """Returns the table of a node of this cluster, which is empty for a `PROBE`, and the headers of its reply."""
         tables: list[pb.RoutingTable] = []
         request = pb.GetRoutesRequest(header=pb.RequestHeader(cluster_id=self._cluster))
-        call = "Routes/Get", request, pb.RoutingTable, _PROBE_TIMEOUT_S
+        call = "Routes/Get", request, pb.RoutingTable, limit
         stream = await self._stream(channel, *call, metadata, tables.append)
         headers = stream.initial_metadata()
         headers = await headers if inspect.isawaitable(headers) else headers

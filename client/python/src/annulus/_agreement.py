@@ -1,0 +1,121 @@
+"""Checks that the endpoints of a new client lead to one cluster.
+
+An outdated DNS record or a reused IP address can lead to a node of another cluster. The client therefore asks every
+endpoint, and connects only if all that name a cluster name the same one. Endpoints that are down have no say.
+
+Invariant: each probe has its own channel. Closing it ends the probe, and the next poll looks the name up again.
+"""
+
+import logging
+from contextlib import suppress
+
+import grpc
+
+from . import _pb as pb
+from ._channel import Channel, Tls
+from ._endpoints import OPTIONS
+from ._errors import Forbidden, Unauthenticated, from_rpc
+from ._router import PROBE, Metadata
+from ._runtime import Runtime, now
+
+# Both count from the start of the poll. They are shorter if the timeout is less than 2 s.
+SECOND_ANSWER_WAIT_S = 1.0
+_OTHER_ANSWERS_WAIT_S = 0.25
+_CLOSE_WAIT_S = 0.5
+
+
+class _Probe:
+    def __init__(self, runtime: Runtime, channel: Channel) -> None:
+        self.channel = channel
+        self.cluster = b""
+        self.is_refused = False
+        self.has_ended = False
+        self.ended = runtime.signal()
+
+
+class Poll:
+    """One attempt to find out whether the endpoints agree."""
+
+    def __init__(
+        self, runtime: Runtime, tls: Tls | None, addresses: list[str], metadata: Metadata, deadline: float
+    ) -> None:
+        self._runtime, self._tls = runtime, tls
+        self._addresses = sorted(set(addresses))
+        self._metadata = (*metadata, PROBE)
+        self._started, self._deadline = now(), deadline
+        self._probes: dict[str, _Probe] = {}
+        self._changed = runtime.signal()
+
+    async def ask_all_but(self, source: str) -> None:
+        """Probes the endpoints that have neither an answer nor a probe in progress."""
+        for address in self._addresses:
+            old = self._probes.get(address)
+            if address == source or (old and (old.cluster or not old.has_ended)):
+                continue
+            if old:
+                await old.channel.close()
+            await self._start(address)
+
+    async def _start(self, address: str) -> None:
+        probe = self._probes[address] = _Probe(self._runtime, Channel(self._runtime, self._tls, OPTIONS, address))
+
+        def end() -> None:
+            probe.has_ended = True
+            probe.ended.set()
+            self._changed.set()
+
+        try:
+            self._runtime.start(lambda: self._ask(address, probe, self._deadline - now()), end)
+        except RuntimeError:
+            # No thread can start.
+            await self._ask(address, probe, min(SECOND_ANSWER_WAIT_S, self._deadline - now()))
+            end()
+
+    async def _ask(self, address: str, probe: _Probe, limit: float) -> None:
+        request = pb.GetRoutesRequest()
+        stub = probe.channel.stub("unary_unary", "Routes/Get", request, pb.RoutingTable)
+        # gRPC raises ValueError if the channel is closed first.
+        with suppress(ValueError):
+            try:
+                reply = await self._runtime.call(stub, request, timeout=max(limit, 0.001), metadata=self._metadata)
+                probe.cluster = reply.cluster_id
+            except grpc.RpcError as error:
+                failure = from_rpc(error, address)
+                probe.is_refused = isinstance(failure, Unauthenticated | Forbidden)
+                logging.getLogger("annulus").debug("%s names no cluster: %s", address, str(failure))
+
+    async def contradiction(self, source: str, cluster: bytes) -> str | None:
+        """Describes the disagreement, if another endpoint contradicts `source`, which has named `cluster`."""
+        await self.ask_all_but(source)
+        scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
+        second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + _OTHER_ANSWERS_WAIT_S * scale)
+        others = {address: probe for address, probe in self._probes.items() if address != source}
+        while True:
+            changed = self._changed = self._runtime.signal()
+            is_complete = all(probe.has_ended for probe in others.values())
+            answers = {source: cluster} | {address: it.cluster for address, it in others.items() if it.cluster}
+            is_unanimous = len(set(answers.values())) == 1
+            is_confirmed = is_unanimous and len(answers) > 1
+            until = self._started + _OTHER_ANSWERS_WAIT_S * scale if is_confirmed else second_until
+            if is_complete or now() >= until:
+                break
+            await changed.wait(until - now())
+
+        claims = [f"{address} is in cluster {it.hex()}" for address, it in answers.items()]
+        refusing = [address for address, probe in others.items() if probe.is_refused]
+        # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal,
+        # because a node that is cut off may not know the newest users.
+        if len(answers) == 1 and refusing:
+            claims += [f"{address} refuses the credentials" for address in refusing]
+        elif is_unanimous:
+            return None
+        listed = ", ".join(sorted(claims))
+        return f"the addresses lead to different clusters: {listed}; correct the list or its DNS records"
+
+    async def close(self) -> None:
+        for probe in self._probes.values():
+            await probe.channel.close()
+        # The program may fork next, or end its event loop.
+        deadline = now() + _CLOSE_WAIT_S
+        for probe in self._probes.values():
+            await probe.ended.wait(deadline - now())

@@ -1,0 +1,111 @@
+"""Endpoints that lead to different clusters, and names that are slow to look up."""
+
+import asyncio
+import socket
+import threading
+import time
+from collections.abc import Iterator
+
+import grpc
+import pytest
+from cluster import PATIENCE, Cluster, Forward, Proxy, proxy_to, start, wait_until
+
+import annulus
+
+
+@pytest.fixture(scope="module")
+def foreign(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with start(tmp_path_factory.mktemp("foreign"), nodes=1) as other:
+        yield other.endpoints[0]
+
+
+def cluster_id(endpoint: str) -> bytes:
+    with annulus.connect(endpoint) as client:
+        return client._inner._cluster.id
+
+
+def test_endpoints_of_two_clusters_are_refused_in_any_order(cluster: Cluster, foreign: str) -> None:
+    own = cluster.endpoints[0]
+
+    async def connect_async(endpoints: list[str]) -> None:
+        await annulus.aio.connect(endpoints, timeout=2)
+
+    for endpoints in [foreign, own], [own, foreign]:
+        with pytest.raises(annulus.Unavailable) as blocking:
+            annulus.connect(endpoints, timeout=2)
+        with pytest.raises(annulus.Unavailable) as asynchronous:
+            asyncio.run(connect_async(endpoints))
+        for endpoint in endpoints:
+            claim = f"{endpoint} is in cluster {cluster_id(endpoint).hex()}"
+            assert claim in str(blocking.value) and claim in str(asynchronous.value)
+
+
+def test_a_fast_answer_of_another_cluster_waits_for_a_slow_endpoint(proxy: Proxy, foreign: str) -> None:
+    def delay(forward: Forward) -> bytes:
+        time.sleep(0.3)
+        return forward()
+
+    proxy.rules["Get"] = delay
+    with pytest.raises(annulus.Unavailable, match="different clusters"):
+        annulus.connect([foreign, proxy.endpoint], timeout=2)
+
+
+def test_a_client_connects_once_the_record_is_corrected(cluster: Cluster, foreign: str) -> None:
+    with proxy_to(foreign) as stale, grpc.insecure_channel(cluster.endpoints[0]) as corrected:
+        first_peers: list[str] = []
+
+        def correct_after_the_reply(forward: Forward) -> bytes:
+            reply = forward()
+            first_peers.append(stale.peers["Get"])
+            stale._channel = corrected
+            return reply
+
+        stale.rules["Get"] = correct_after_the_reply
+        with annulus.connect([stale.endpoint, cluster.endpoints[1]], timeout=PATIENCE) as client:
+            assert client._inner._cluster.id == cluster_id(cluster.endpoints[1])
+        assert first_peers[0] != first_peers[1], "only a new connection follows a DNS record"
+
+
+def test_a_silent_endpoint_delays_a_client_only_briefly(cluster: Cluster) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoints = [cluster.endpoints[0], f"127.0.0.1:{silent.getsockname()[1]}"]
+        threads, started = set(threading.enumerate()), time.monotonic()
+        with annulus.connect(endpoints, timeout=PATIENCE, forwarding=True):
+            assert time.monotonic() - started < 10
+            wait_until(lambda: not any(it.name == "annulus" for it in set(threading.enumerate()) - threads))
+            assert time.monotonic() - started < 20, "the probe of the silent endpoint was left running"
+
+
+def test_a_running_client_drops_its_connection_to_another_cluster(proxy: Proxy, foreign: str) -> None:
+    with annulus.connect(proxy.endpoint, forwarding=True) as client, grpc.insecure_channel(foreign) as to_foreign:
+        own, proxy._channel = proxy._channel, to_foreign
+        with pytest.raises(annulus.WrongCluster):
+            client.get("dropped")
+        refused_peer = proxy.peers["Get"]
+        proxy._channel = own
+        assert client.get("dropped") is None
+        assert proxy.peers["Get"] != refused_peer
+
+
+def test_a_name_whose_probe_timed_out_gets_more_time(
+    cluster: Cluster, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def delay(forward: Forward) -> bytes:
+        time.sleep(0.4)
+        return forward()
+
+    monkeypatch.setattr("annulus._router._PROBE_TIMEOUT_S", 0.2)
+    proxy.rules["Get"] = delay
+    name = proxy.endpoint.replace("127.0.0.1", "localhost")
+    monkeypatch.setattr("annulus._channel.TEST_ENDPOINTS", {name, *cluster.endpoints})
+
+    async def main() -> None:
+        async with annulus.aio.connect(cluster.endpoints[0]) as client:
+            router = client._cluster._router
+            assert router
+            with pytest.raises(grpc.RpcError):
+                await router.routes_at(name, ())
+            table, _ = await router.routes_at(name, ())
+            assert table.cluster_id == client._cluster.id
+
+    asyncio.run(main())
