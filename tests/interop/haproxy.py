@@ -1,11 +1,12 @@
-"""Checks that deploy/haproxy.cfg avoids a node that is cut off, and keeps serving `any` reads without a majority.
+"""Checks deploy/haproxy.cfg with stock gRPC stubs.
 
-Usage: python3 tests/interop/haproxy.py PATH_TO_ANNULUS
+`plain` and `tls` check that it avoids a node that is cut off, and keeps serving `any` reads without a majority.
+`restarts` and `moves` call it through quick rolling restarts, after which the nodes have the same or new addresses.
 
-Needs Linux, haproxy, and the Python packages grpcio and grpcio-tools. It runs three nodes on loopback ports
-twice: in plain text, and with TLS and access control. A failed check raises an exception and prints the logs.
+Needs Linux, haproxy, ip, unshare, and the Python packages grpcio and grpcio-tools.
 """
 
+import argparse
 import os
 import re
 import shutil
@@ -13,18 +14,22 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import grpc
 from partitions.relays import Relays
+from support import ROOT
 from support.balancer import TIMEOUT_S, BalancedCluster, Watcher, create, run, start_haproxy, wait_for
 from support.clients import generate_stubs, stubs
 from support.network import reserve_ports
 from support.nodes import CLIENT, PEER, RELAY, node_port, start_command, tls_flags
-from support.processes import spawn
-from support.script import program_argument, require, workspace
+from support.private_network import private_part
+from support.processes import serve, spawn
+from support.rolling import RollingCluster, assert_served, call_while_rolling, node_name
+from support.script import parse_options, require, run_parts
 
 NODES = (1, 2, 3)
 CERTS = "cluster/certs"
@@ -66,7 +71,7 @@ class Nodes(Relays):
 
 def changes() -> list[tuple[str, str]]:
     """Each server that HAProxy has marked UP or DOWN, in order."""
-    return re.findall(r"Server annulus/(\w+) is (UP|DOWN)", Path("haproxy.log").read_text())
+    return re.findall(r"Server annulus/(\w+) is (?:going )?(UP|DOWN)", Path("haproxy.log").read_text())
 
 
 def rotation() -> list[int]:
@@ -82,7 +87,7 @@ def within(limit_s: int, started: float, what: str, condition: Callable[[], bool
 
 
 def connect(nodes: Nodes) -> list[Any]:
-    """Three established connections. With TLS, round robin ties one to each server."""
+    """Three established connections. Round robin ties one to each server."""
     channels = [nodes.stack.enter_context(nodes.cluster.channel()) for _ in NODES]
     for channel in channels:
         grpc.channel_ready_future(channel).result(TIMEOUT_S)
@@ -179,7 +184,8 @@ def check_stop(nodes: Nodes) -> None:
     print("ok: a stopping node fails the serving check")
 
 
-def check(cluster: BalancedCluster, stack: ExitStack) -> None:
+def check_failures(options: argparse.Namespace, stack: ExitStack, tls: bool) -> None:
+    cluster = BalancedCluster(options.annulus, reserve_ports(stack, 3), tls)
     if cluster.tls:
         run(cluster.annulus, "certs", "dev", "--dir", CERTS)
         shutil.copy(f"{CERTS}/ca.pem", ".")
@@ -193,15 +199,86 @@ def check(cluster: BalancedCluster, stack: ExitStack) -> None:
     check_stop(nodes)
 
 
+def serve_haproxy(config: str, stack: ExitStack) -> Any:
+    """Starts HAProxy in a private network, and returns a client."""
+    Path("haproxy.cfg").write_text(config)
+
+    def can_connect() -> bool:
+        with new_channel() as channel:
+            return create(stubs("kv_pb2_grpc").KvStub(channel), b"key")
+
+    serve("haproxy", ["haproxy", "-db", "-f", "haproxy.cfg"], can_connect, stack)
+    return stubs("kv_pb2_grpc").KvStub(stack.enter_context(new_channel()))
+
+
+def new_channel() -> grpc.Channel:
+    options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+    return grpc.insecure_channel("127.0.0.1:7300", options)
+
+
+def outcome(method: Any, request: Any) -> str:
+    try:
+        method(request, timeout=10)
+    except grpc.RpcError as error:
+        return f"{error.code().name}: {error.details()}"
+    return "ok"
+
+
+def check_rolling_restart(cluster: RollingCluster, kv: Any) -> None:
+    messages = stubs("kv_pb2")
+    get, increment = messages.GetRequest(key=b"count"), messages.IncrRequest(key=b"count", delta=1)
+    calls = {"get": partial(outcome, kv.Get, get), "increment": partial(outcome, kv.Incr, increment)}
+    results = call_while_rolling(cluster, calls)
+    assert_served(results, int(kv.Get(get, timeout=10).value))
+    print("ok: reads and increments pass through quick rolling restarts")
+
+
+def check_unanswered_write(cluster: RollingCluster, kv: Any) -> None:
+    """The gRPC libraries of Go, Java and Node.js repeat a call if its stream is reset with REFUSED_STREAM."""
+    assert create(kv, b"key")
+    for process in cluster.processes.values():
+        process.send_signal(signal.SIGSTOP)
+    failure = outcome(kv.Incr, stubs("kv_pb2").IncrRequest(key=b"unanswered", delta=1))
+    assert failure.startswith("UNAVAILABLE") and "RST_STREAM" not in failure, failure
+    print("ok: a write that a node has received but not answered is not reported as refused")
+
+
+def check_restarts(options: argparse.Namespace, stack: ExitStack) -> None:
+    cluster = RollingCluster(options.annulus, False, stack)
+    kv = serve_haproxy((ROOT / "deploy/haproxy.cfg").read_text(), stack)
+    check_rolling_restart(cluster, kv)
+    check_unanswered_write(cluster, kv)
+
+
+def check_moves(options: argparse.Namespace, stack: ExitStack) -> None:
+    cluster = RollingCluster(options.annulus, True, stack)
+    config = (ROOT / "deploy/haproxy.cfg").read_text()
+    for node in NODES:
+        config = config.replace(f"127.0.0.1:74{node - 1}", f"{node_name(node)}:740")
+        config = config.replace(f"port 74{node - 1}", "port 740")
+    kv = serve_haproxy(config, stack)
+    check_rolling_restart(cluster, kv)
+
+    wait_for("all nodes at their new addresses", rotation, list(NODES))
+    before = changes()
+    cluster.names.is_silent = True
+    # By default, HAProxy drops an address after 30 s without an answer.
+    until = time.monotonic() + 35
+    while time.monotonic() < until:
+        assert create(kv, b"key")
+        time.sleep(0.5)
+    assert changes() == before, changes()
+    print("ok: the nodes stay in use while the name server is silent")
+
+
 def main() -> None:
-    annulus = program_argument(__doc__)
-    require("haproxy")
+    parts = {"plain": partial(check_failures, tls=False), "tls": partial(check_failures, tls=True)}
+    private = {"restarts": check_restarts, "moves": check_moves}
+    parts |= {name: private_part(name, part) for name, part in private.items()}
+    options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
+    require("haproxy", "ip", "unshare")
     generate_stubs(2 * TIMEOUT_S)
-    for tls in [False, True]:
-        print("with TLS and access control" if tls else "in plain text")
-        with workspace() as cleanup:
-            check(BalancedCluster(annulus, reserve_ports(cleanup, 3), tls), cleanup)
-    print("all checks passed")
+    run_parts(options)
 
 
 if __name__ == "__main__":

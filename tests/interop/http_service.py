@@ -2,10 +2,12 @@
 
 `service` runs the manual's service behind a default nginx on 1,024 shards, through kills, splits and merges.
 `frozen` runs it behind deploy/nginx.conf while a node does not answer.
+`restarts` and `moves` use that file through quick rolling restarts, after which the nodes have the same or new
+addresses. `repeats` checks which writes it repeats.
 `waiters` keeps a thousand watches and locks waiting at one small node, and `few-files` more than it has room for.
 `rights` uses locks under access control and a rate limit, and `queues` with a lost place and too many tickets.
 
-Needs nginx and node on PATH, and a hard limit of at least 16,384 open files.
+Needs ip, nginx, node and unshare on PATH, and a hard limit of at least 16,384 open files.
 """
 
 import argparse
@@ -19,9 +21,11 @@ import signal
 import ssl
 import threading
 import time
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +34,9 @@ from support.clients import install_client, sdk
 from support.cluster import Cluster
 from support.network import HOST, fetch, read_metric, reserve_ports
 from support.nodes import HTTP
-from support.processes import ENVIRONMENT, logged, serve
+from support.private_network import is_private, private_part
+from support.processes import ENVIRONMENT, kill, logged, serve
+from support.rolling import NODES, RollingCluster, assert_served, call_while_rolling
 from support.script import parse_options, require, run_parts
 from support.waiting import wait_until
 
@@ -45,6 +51,8 @@ http {
 }"""
 # The manual's service gives an attempt 10 s.
 FROZEN_S = 30
+NGINX_PORT = 7302
+INCREMENT = b'[{"op": "incr", "key": "count", "by": 1}]'
 SETTINGS = 50
 LIMIT_S = 300
 
@@ -57,9 +65,11 @@ QUICK_S = 3
 FEW_FILES, FEW_WAITERS = 1_024, 76
 
 
-def send(port: int, method: str, path: str, body: bytes | None = None) -> http.client.HTTPConnection:
+def send(
+    port: int, method: str, path: str, body: bytes | None = None, has_id: bool = False
+) -> http.client.HTTPConnection:
     connection = http.client.HTTPConnection(HOST, port, timeout=LIMIT_S)
-    connection.request(method, path, body)
+    connection.request(method, path, body, {"Idempotency-Key": str(uuid.uuid4())} if has_id else {})
     return connection
 
 
@@ -223,6 +233,77 @@ def check_frozen(options: argparse.Namespace, cleanup: ExitStack) -> None:
     print(f"ok: with a frozen node, twelve visits are counted within {elapsed_s:.0f} s")
 
 
+def serve_nginx(follows_dns: bool, cleanup: ExitStack) -> None:
+    """Starts deploy/nginx.conf in a private network."""
+    config = (ROOT / "deploy/nginx.conf").read_text()
+    Path("nginx.conf").write_text(re.sub(r"(?m)^( *)#DNS ", r"\1", config) if follows_dns else config)
+    # As root, nginx would take ownership of its temporary directories.
+    command = ["unshare", "--map-user=65534", "nginx", "-p", str(Path.cwd()), "-c", "nginx.conf"]
+    serve("nginx", [*command, "-g", "master_process off;"], lambda: fetch(NGINX_PORT, "v1/kv?prefix="), cleanup)
+
+
+def outcome(method: str, path: str, body: bytes | None = None, has_id: bool = False) -> str:
+    status, reply = answer(send(NGINX_PORT, method, path, body, has_id))
+    return "ok" if status == 200 else f"{status} {reply['message'] if isinstance(reply, dict) else 'from nginx'}"
+
+
+def check_rolling_restart(options: argparse.Namespace, cleanup: ExitStack, move: bool) -> None:
+    cluster = RollingCluster(options.annulus, move, cleanup)
+    serve_nginx(move, cleanup)
+    succeed(NGINX_PORT, "PUT", "/v1/kv/count", b"0")
+    calls = {
+        "get": partial(outcome, "GET", "/v1/kv/count"),
+        "put": partial(outcome, "PUT", "/v1/kv/a//%25", b"value"),
+        "put with an id": partial(outcome, "PUT", "/v1/kv/b", b"value", has_id=True),
+        "increment": partial(outcome, "POST", "/v1/txn", INCREMENT),
+    }
+    assert_served(call_while_rolling(cluster, calls), succeed(NGINX_PORT, "GET", "/v1/kv/count"))
+    assert succeed(NGINX_PORT, "GET", "/v1/kv?key=a//%25") == "value"
+    print("ok: reads and writes pass through quick rolling restarts")
+
+
+def check_repeats(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    cluster = RollingCluster(options.annulus, False, cleanup)
+    writes = [("PUT", "/v1/kv/a", b"v"), ("DELETE", "/v1/kv/b", None), ("POST", "/v1/txn", INCREMENT)]
+    # nginx shortens this path to that of a lock, whose renewal it may repeat. For the node, it names a key.
+    writes.append(("PUT", "/v1/kv/../lock/c", b"v"))
+    requests = [(*write, has_id) for write in writes for has_id in [False, True]]
+    requests += [("GET", "/v1/kv?prefix=", None, False)]
+    cluster.processes[2].send_signal(signal.SIGSTOP)
+    for port in [cluster.port(1, HTTP), cluster.port(3, HTTP)]:
+        wait_until("every shard has a leader", partial(fetch, port, "v1/kv?prefix="))
+    for is_killed, failure in [(False, 504), (True, 502)]:
+        with ExitStack() as nginx:
+            serve_nginx(False, nginx)
+            # Round robin sends one request of each kind to the frozen node.
+            sent = {request: [send(NGINX_PORT, *request) for _ in NODES] for request in requests}
+            if is_killed:
+                connections = [connection for group in sent.values() for connection in group]
+                wait_until("two nodes have answered", partial(has_answers, connections, 2 * len(requests)))
+                kill(cluster.processes[2])
+            for (method, path, _, has_id), group in sent.items():
+                statuses = sorted(answer(connection)[0] for connection in group)
+                expected = [200, 200, 200 if has_id or method == "GET" else failure]
+                assert statuses == expected, (method, path, has_id, statuses)
+    print("ok: if a node freezes or dies with a request, only reads and writes with an id are repeated")
+
+    serve_nginx(False, cleanup)
+    value = b"v" * MIB
+    for number in NODES:
+        succeed(NGINX_PORT, "PUT", f"/v1/kv/{number}", value)
+        assert succeed(NGINX_PORT, "GET", f"/v1/kv/{number}") == value.decode()
+    kill(cluster.processes[1])
+    for _ in range(12):
+        succeed(NGINX_PORT, "GET", "/v1/kv/1?consistency=any")
+    kill(cluster.processes[3])
+    assert {outcome(*request) for request in requests} == {"502 from nginx"}
+    print("ok: requests find the remaining nodes, and fail with 502 if there is none")
+
+
+def has_answers(connections: list[http.client.HTTPConnection], count: int) -> bool:
+    return len(select_answered(connections)) >= count
+
+
 class Crowd:
     """Holds a few locks at one node, and measures how that node treats their holders while others wait."""
 
@@ -378,10 +459,15 @@ def check_rights(options: argparse.Namespace, cleanup: ExitStack) -> None:
 def main() -> None:
     parts = {"service": check_service, "frozen": check_frozen, "queues": check_queues}
     parts |= {"waiters": check_waiters, "few-files": check_few_files, "rights": check_rights}
+    private = {"restarts": partial(check_rolling_restart, move=False), "repeats": check_repeats}
+    private |= {"moves": partial(check_rolling_restart, move=True)}
+    parts |= {name: private_part(name, part) for name, part in private.items()}
     options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
-    require("nginx", "node")
+    require("ip", "nginx", "node", "unshare")
     resource.setrlimit(resource.RLIMIT_NOFILE, (16_384, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    install_client()
+    # A private network has no package registry, and its parts need no client.
+    if not is_private():
+        install_client()
     run_parts(options)
 
 

@@ -36,7 +36,7 @@ class BalancedCluster:
         """Copies a file, and selects its variant for TLS in the way that its comments describe."""
         text = source.read_text()
         if self.tls:
-            text = re.sub(r"(?m)^( *)#TLS ", r"\1", re.sub(r"(?m)^.* #PLAIN\n", "", text))
+            text = re.sub(r"(?m)^( *)#TLS ", r"\1", text)
         for old, new in changes.items():
             assert old in text, f"{source} no longer has {old!r}"
             text = text.replace(old, new)
