@@ -1,5 +1,6 @@
 //! Keys over HTTP on real processes. `tests/interop/http_kv.py` adds stock clients, a browser and the OpenAPI file.
 
+mod chunks;
 mod coordination;
 
 use annulus_harness::cluster::{Layout, READY};
@@ -39,6 +40,12 @@ impl Reply {
 impl Curl {
     /// Sends the whole request before it reads, as Python's `urllib` does. Each header must end with CRLF.
     pub async fn call(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Reply {
+        let headers = format!("content-length: {}\r\n{headers}", body.len());
+        self.exchange(method, path, &headers, body).await
+    }
+
+    /// The `headers` must say how the body is framed.
+    async fn exchange(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Reply {
         let mut network = Env::real().unwrap().network;
         if let Some(tls) = &self.tls {
             network = tls.wrap_http1(network);
@@ -49,11 +56,8 @@ impl Curl {
         } else {
             format!("{separator}timeout=60s")
         };
-        let head = format!(
-            "{method} /v1/{path}{timeout} HTTP/1.1\r\nconnection: close\r\n\
-             content-length: {}\r\n{headers}\r\n",
-            body.len()
-        );
+        let head =
+            format!("{method} /v1/{path}{timeout} HTTP/1.1\r\nconnection: close\r\n{headers}\r\n");
         let mut stream = network.connect(&self.addr).await.unwrap();
         stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
         let mut reply = Vec::new();
@@ -97,6 +101,7 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     Box::pin(pages_list_every_key_once(&curl)).await;
     Box::pin(a_session_reads_its_writes(&curl, &Curl { addr: cluster.http(2), tls: None })).await;
     Box::pin(pages_and_oversized_values_are_refused(&curl)).await;
+    Box::pin(chunks::check(&curl)).await;
     Box::pin(coordination::check(&cluster, &client)).await;
 
     let before_quota = async || curl.send("PUT", "/page/1", "idempotency-key: 1\r\n", b"v").await;

@@ -4,6 +4,7 @@
 
 mod connection;
 pub(crate) mod console;
+mod empty_body;
 pub(crate) mod kv;
 mod log_level;
 
@@ -16,6 +17,7 @@ use annulus_runtime::logging::{LEVEL_PATH, log_failure};
 use annulus_types::{Error, ErrorKind};
 use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
+use axum::middleware::map_request;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
@@ -51,7 +53,8 @@ impl HttpServer {
             .route(LEVEL_PATH, any(log_level::serve))
             .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
             .merge(self.console.routes(keys.kv.clone()))
-            .merge(keys.routes());
+            .merge(keys.routes())
+            .layer(map_request(empty_body::remove));
         loop {
             let Accepted { stream, connection, permit } = tokio::select! {
                 accepted = acceptor.next() => accepted,

@@ -13,6 +13,7 @@ mod failure;
 mod input;
 mod lock;
 mod query;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -47,6 +48,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use self::condition::Condition;
 use self::failure::Failure;
 use self::input::{Action, Input, REQUEST_ID, Route, SESSION};
+use self::staging::Staging;
 use self::write::Write;
 use super::connection::{Crowded, SPARE_CONNECTIONS};
 use super::console::is_own_host;
@@ -82,6 +84,7 @@ impl KeyApi {
     }
 
     pub(super) fn routes(self) -> Router {
+        let staging = Staging::new(self.view.local.options.memory.requests);
         Router::new()
             .route("/v1/kv", any(serve))
             .route("/v1/kv/", any(serve))
@@ -91,10 +94,16 @@ impl KeyApi {
             .route("/v1/lock", any(serve))
             .route("/v1/lock/", any(serve))
             .route("/v1/lock/{*key}", any(serve))
-            .with_state(Arc::new(self))
+            .with_state((Arc::new(self), Arc::new(staging)))
     }
 
-    async fn respond(&self, caller: Caller, head: &Parts, body: Body) -> Result<Response, Failure> {
+    async fn respond(
+        &self,
+        caller: Caller,
+        head: &Parts,
+        body: Body,
+        staging: &Staging,
+    ) -> Result<Response, Failure> {
         if !self.view.local.options.http_kv {
             // Not 404, which a program would take for a missing key.
             let message = "this node does not serve keys over HTTP; start it with `http-kv = true`";
@@ -118,7 +127,8 @@ impl KeyApi {
         }
         let session = self.session_of(&input)?;
         let mut call = Call { api: self, caller, input, session, head, sources: Vec::new() };
-        let read = async |limit| body::read(body, limit, &Intake::new(&self.requests)).await;
+        let read =
+            async |limit| body::read(body, limit, &Intake::new(&self.requests), staging).await;
         let mut response = match action {
             Action::Get(key, condition) => Box::pin(call.get(key, &condition)).await?,
             Action::List(scan) => Box::pin(call.list(*scan)).await?,
@@ -204,13 +214,13 @@ fn is_private_host(host: &[u8]) -> bool {
 }
 
 async fn serve(
-    State(api): State<Arc<KeyApi>>,
+    State((api, staging)): State<(Arc<KeyApi>, Arc<Staging>)>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Response {
     let (head, body) = request.into_parts();
     let has_body = !body.is_end_stream();
-    let mut response = match api.respond(caller, &head, body).await {
+    let mut response = match api.respond(caller, &head, body, &staging).await {
         Ok(response) => response,
         Err(mut failure) => {
             let (route, _) = Route::of(head.uri.path());

@@ -1,10 +1,13 @@
 //! Reads the body of a request, within the limits on its size, its time and the node's request memory (N7).
 //!
-//! The body is presented to the intake as a gRPC message, so that it is charged, refused and evicted like one.
+//! The body is presented to the intake as a gRPC message, so that it is charged, refused and evicted like one. A
+//! chunked body is first [staged](super::staging), and then admitted like the same bytes with a length.
+
+#[cfg(test)]
+mod tests;
 
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_proto::convert::standard_status_of;
@@ -14,19 +17,21 @@ use annulus_types::{Error, ErrorKind};
 use axum::body::{Body, HttpBody as _};
 use axum::http::StatusCode;
 use bytes::{BufMut as _, Bytes};
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::failure::Failure;
+use super::staging::{StagedBody, Staging};
 
-/// A chunked body is charged at its limit, unless it ends within this many bytes.
-const UNCHARGED_BYTES: usize = 16 * 1024;
 /// A sender fails once it is this far behind [`MIN_BYTES_PER_S`], or has been silent for this long.
 const GRACE: Duration = Duration::from_secs(5);
 const MIN_BYTES_PER_S: u64 = 16 * 1024;
+/// The stricter limits for a staged body whose memory is needed. The intake has the same for its messages.
+const STALL_GRACE: Duration = Duration::from_secs(1);
+const STALL_BYTES_PER_S: u64 = 256 * 1024;
 pub(super) const INCOMPLETE: &str = "is shorter than its Content-Length, or has a malformed chunk";
 
 /// The largest body of a kind of request.
@@ -63,8 +68,9 @@ pub(super) async fn read(
     body: Body,
     limit: Limit,
     intake: &Arc<Intake>,
-) -> Result<(Bytes, Option<Messages>), Failure> {
-    Box::pin(receive(body, limit, intake)).await.map_err(|mut failure| {
+    staging: &Staging,
+) -> Result<(Bytes, Messages), Failure> {
+    Box::pin(receive(body, limit, intake, staging)).await.map_err(|mut failure| {
         failure.status = match &failure.error.kind {
             ErrorKind::BadRequest { message, .. } if message != INCOMPLETE => {
                 Some(StatusCode::PAYLOAD_TOO_LARGE)
@@ -80,39 +86,69 @@ async fn receive(
     body: Body,
     limit: Limit,
     intake: &Arc<Intake>,
-) -> Result<(Bytes, Option<Messages>), Failure> {
+    staging: &Staging,
+) -> Result<(Bytes, Messages), Failure> {
     let declared = body.size_hint().exact();
-    let room = declared.map_or(limit.bytes, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    limit.check(room)?;
-    let received = Arc::new(AtomicUsize::new(0));
-    let mut upload =
-        Upload { body, limit, received: Arc::clone(&received), due: Instant::now() + GRACE };
-    let mut start = Vec::new();
-    while declared.is_none() && start.len() <= UNCHARGED_BYTES {
-        match upload.next().await? {
-            Some(chunk) => start.extend_from_slice(&chunk),
-            None => return Ok((start.into(), None)),
+    let mut upload = Upload::new(body, limit);
+    if let Some(bytes) = declared {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        limit.check(bytes)?;
+        let chunks = stream::try_unfold(upload, |mut upload| async move {
+            Ok(upload.next().await?.map(|chunk| (chunk, upload)))
+        });
+        return admit(bytes, chunks, intake).await;
+    }
+    let mut staged = stage(&mut upload, staging).await?;
+    let blocks = stream::iter(staged.take_blocks()).map(|block| Ok(Bytes::from(block)));
+    admit(upload.received, blocks, intake).await
+}
+
+/// Reads a chunked body to its end.
+async fn stage<'a>(upload: &mut Upload, staging: &'a Staging) -> Result<StagedBody<'a>, Error> {
+    let mut staged = staging.start_body();
+    let mut pace = Pace::new(STALL_GRACE, STALL_BYTES_PER_S);
+    loop {
+        let evicted = async {
+            sleep_until(pace.due).await;
+            staging.demanded().await;
+        };
+        let next = tokio::select! {
+            biased;
+            next = upload.next() => next?,
+            () = evicted, if staged.is_charged() => return Err(Staging::exhausted()),
+        };
+        let Some(chunk) = next else { return Ok(staged) };
+        pace.count(chunk.len());
+        let started = Instant::now();
+        let appended = staged.append(&chunk).await;
+        // The sender is not to blame for the time that the node has made it wait.
+        let waited = started.elapsed();
+        pace.due += waited;
+        upload.pace.due += waited;
+        if let Err(error) = appended {
+            // The intake also reads a refused body to its end, so that its sender gets to see the reply.
+            drop(staged);
+            while upload.next().await?.is_some() {}
+            return Err(error);
         }
     }
-    let mut first = message_prefix(room);
-    let offset = first.len();
-    first.append(&mut start);
-    let rest = stream::try_unfold(Some(upload), move |upload| async move {
-        let Some(mut upload) = upload else { return Ok(None) };
-        if let Some(chunk) = upload.next().await? {
-            return Ok(Some((chunk, Some(upload))));
-        }
-        let padding = vec![0; room - upload.received.load(Ordering::Relaxed)];
-        Ok(Some((Bytes::from(padding), None)))
-    });
-    let chunks = stream::once(ready(Ok(Bytes::from(first)))).chain(rest);
-    let frames = chunks.map_ok(Frame::data).map_err(|error: Error| standard_status_of(&error));
+}
+
+/// Passes a body of `bytes` bytes through the intake.
+async fn admit(
+    bytes: usize,
+    chunks: impl Stream<Item = Result<Bytes, Error>> + Send + 'static,
+    intake: &Arc<Intake>,
+) -> Result<(Bytes, Messages), Failure> {
+    let prefix = message_prefix(bytes);
+    let offset = prefix.len();
+    let chunks = stream::once(ready(Ok(Bytes::from(prefix)))).chain(chunks);
+    let frames = chunks.map_ok(Frame::data).map_err(|error| standard_status_of(&error));
     let body = tonic::body::Body::new(StreamBody::new(frames));
     let messages = Messages::new(intake, body, Kind::Unary, false);
     let message = poll_fn(|cx| messages.poll_frame(cx)).await;
     let message = message.expect("a unary call has a message or an error")?;
-    let value = message.slice(offset..offset + received.load(Ordering::Relaxed));
-    Ok((value, Some(messages)))
+    Ok((message.slice(offset..), messages))
 }
 
 /// The start of a gRPC message whose only field has `bytes` bytes.
@@ -126,17 +162,39 @@ fn message_prefix(bytes: usize) -> Vec<u8> {
     prefix
 }
 
-struct Upload {
-    body: Body,
-    limit: Limit,
-    received: Arc<AtomicUsize>,
+/// Tracks whether a sender keeps up with a rate.
+struct Pace {
+    grace: Duration,
+    bytes_per_s: u64,
     /// When the sender counts as too slow.
     due: Instant,
 }
 
+impl Pace {
+    fn new(grace: Duration, bytes_per_s: u64) -> Self {
+        Self { grace, bytes_per_s, due: Instant::now() + grace }
+    }
+
+    fn count(&mut self, bytes: usize) {
+        let earned = Duration::from_micros(bytes as u64 * 1_000_000 / self.bytes_per_s);
+        self.due = (self.due + earned).min(Instant::now() + self.grace);
+    }
+}
+
+struct Upload {
+    body: Body,
+    limit: Limit,
+    received: usize,
+    pace: Pace,
+}
+
 impl Upload {
+    fn new(body: Body, limit: Limit) -> Self {
+        Self { body, limit, received: 0, pace: Pace::new(GRACE, MIN_BYTES_PER_S) }
+    }
+
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let Ok(next) = timeout_at(self.due, self.body.frame()).await else {
+        let Ok(next) = timeout_at(self.pace.due, self.body.frame()).await else {
             let stage = format!(
                 "receiving the body; send at least {} KiB per second, without a pause of {} s",
                 MIN_BYTES_PER_S / 1_024,
@@ -148,9 +206,9 @@ impl Upload {
         let frame = frame.map_err(|_| Error::bad_request("body", INCOMPLETE))?;
         // Trailers are no part of the body.
         let chunk = frame.into_data().unwrap_or_default();
-        self.limit.check(self.received.fetch_add(chunk.len(), Ordering::Relaxed) + chunk.len())?;
-        let earned = Duration::from_micros(chunk.len() as u64 * 1_000_000 / MIN_BYTES_PER_S);
-        self.due = (self.due + earned).min(Instant::now() + GRACE);
+        self.received += chunk.len();
+        self.limit.check(self.received)?;
+        self.pace.count(chunk.len());
         Ok(Some(chunk))
     }
 }

@@ -22,8 +22,10 @@ const CALL: &str = "/v1";
 const MAX_MESSAGE_BYTES: usize = 8 * 1024;
 const NEEDS_UPGRADE: &str = "this request, or its Idempotency-Key, needs an upgrade to be completed with `kvctl upgrade finish`";
 const TOO_OLD: &str = "the position is older than the retained history; start again with `initial`";
-const REUSED_ID: &str =
-    "this Idempotency-Key was used for another request; send a new one with each write";
+const REUSED_ID: &str = "this Idempotency-Key was used for another request, or for this transaction with its steps in \
+    another order, which may have been applied; send a new one with each write, and repeat a write unchanged";
+const RESTORED_ID: &str = "this Idempotency-Key was first used before a restore, which may have undone the write; check \
+    the data, and use a new one if you write again";
 
 #[derive(Debug)]
 pub(super) struct Failure {
@@ -98,6 +100,9 @@ impl Failure {
         let status = self.status.unwrap_or_else(|| status_of(&self.error));
         if has_request_id {
             self.error = across_attempts(self.error);
+            if self.error.kind == ErrorKind::HistoryLost {
+                self.message = Some(RESTORED_ID.to_owned());
+            }
             // An earlier attempt may have had the whole body.
             if matches!(&self.error.kind, ErrorKind::BadRequest { message, .. } if message == INCOMPLETE)
             {
@@ -141,6 +146,8 @@ fn status_of(error: &Error) -> StatusCode {
         ErrorKind::Internal { .. } | ErrorKind::ShardHalted { .. } => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
+        // If the outcome is unknown, it is that of an attempt before a restore. A 504 would invite useless repeats.
+        ErrorKind::HistoryLost => StatusCode::CONFLICT,
         _ if error.may_have_applied == MayHaveApplied::Yes => StatusCode::INTERNAL_SERVER_ERROR,
         _ if error.may_have_applied == MayHaveApplied::Unknown => StatusCode::GATEWAY_TIMEOUT,
         ErrorKind::OutcomeUnknown | ErrorKind::DeadlineExceeded { .. } => {
@@ -151,7 +158,6 @@ fn status_of(error: &Error) -> StatusCode {
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => StatusCode::BAD_REQUEST,
         ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
         ErrorKind::Forbidden => StatusCode::FORBIDDEN,
-        ErrorKind::HistoryLost => StatusCode::CONFLICT,
         ErrorKind::Compacted { .. } => StatusCode::GONE,
         ErrorKind::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         ErrorKind::OpIdReused => StatusCode::UNPROCESSABLE_ENTITY,

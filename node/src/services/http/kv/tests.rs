@@ -1,11 +1,7 @@
 //! Tests of the parts that need no cluster. `annulus/tests/http_kv.rs` tests the API on real processes.
 
-use std::convert::Infallible;
-use std::time::Duration;
-
+use annulus_proto::convert::standard_status_of;
 use annulus_text::encoding::Encoding;
-use annulus_types::limits::VALUE_BYTES;
-use futures_util::stream::{self, StreamExt as _};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::*;
@@ -143,7 +139,7 @@ async fn with_a_request_id_only_a_stored_outcome_or_invalid_input_is_not_applied
         (Error::refused(ErrorKind::Forbidden), 403, "unknown"),
         (Error::bad_request("body", body::INCOMPLETE), 400, "unknown"),
         (Error::bad_request("file", "is empty"), 400, "no"),
-        (Error::refused(ErrorKind::OpIdReused), 422, "no"),
+        (Error::refused(ErrorKind::OpIdReused), 422, "unknown"),
         (Error::bad_request("ttl", "is too long"), 400, "no"),
     ] {
         let (head, body) = Failure::from(error).respond(true).into_parts();
@@ -153,31 +149,15 @@ async fn with_a_request_id_only_a_stored_outcome_or_invalid_input_is_not_applied
     }
 }
 
-fn chunked(chunks: usize, chunk_bytes: usize, pause_ms: u64) -> Body {
-    Body::from_stream(stream::iter(0..chunks).then(move |_| async move {
-        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-        Ok::<_, Infallible>(vec![7; chunk_bytes])
-    }))
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_body_is_limited_in_size_time_and_memory() {
-    let memory = RequestMemory::new(VALUE_BYTES, "client", &prometheus::Registry::new()).unwrap();
-    let intake = Intake::new(&memory);
-    let read = async |body| match body::read(body, body::Limit::VALUE, &intake).await {
-        Ok((value, _)) => Ok(value),
-        Err(failure) => Err(failure.into_response().status().as_u16()),
-    };
-    for bytes in [0, 1, 100_000, VALUE_BYTES] {
-        assert_eq!(read(vec![7; bytes].into()).await, Ok(vec![7; bytes].into()));
-        assert_eq!(read(chunked(4, bytes / 4, 1)).await, Ok(vec![7; bytes / 4 * 4].into()));
+#[tokio::test]
+async fn a_repeat_from_before_a_restore_is_a_conflict_with_an_unknown_outcome() {
+    for error in [Error::unknown(ErrorKind::HistoryLost), Error::refused(ErrorKind::HistoryLost)] {
+        let (head, body) = Failure::from(standard_status_of(&error)).respond(true).into_parts();
+        let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+        let json: Value = serde_json::from_slice(&body).unwrap();
+        assert_eq!(head.status, StatusCode::CONFLICT);
+        assert_eq!(json["kind"], "HistoryLost");
+        assert_eq!(json["may_have_applied"], "unknown");
+        assert!(json["message"].as_str().unwrap().contains("before a restore"), "{json}");
     }
-    assert_eq!(read(vec![7; VALUE_BYTES + 1].into()).await, Err(413));
-    assert_eq!(read(chunked(usize::MAX, 10_000, 1)).await, Err(413));
-    assert_eq!(read(chunked(100, 1, 1_000)).await, Err(408));
-    assert_eq!(read(chunked(2, 100_000, 6_000)).await, Err(408));
-    let held = body::read(vec![7; VALUE_BYTES].into(), body::Limit::VALUE, &intake).await.unwrap();
-    assert_eq!(read(vec![7; VALUE_BYTES].into()).await, Err(429));
-    drop(held);
-    assert!(read(vec![7; VALUE_BYTES].into()).await.is_ok());
 }
