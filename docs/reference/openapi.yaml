@@ -28,22 +28,26 @@ paths:
       parameters:
         - $ref: "#/components/parameters/consistency"
       responses:
-        "200":
-          description: The value.
-          headers:
-            ETag: { $ref: "#/components/headers/ETag" }
-            Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
-            Annulus-Node: { $ref: "#/components/headers/Node" }
-            Annulus-Staleness-Ms: { $ref: "#/components/headers/Staleness" }
-            Annulus-Session: { $ref: "#/components/headers/Session" }
-          content:
-            application/octet-stream:
-              schema: { type: string, format: binary }
+        "200": { $ref: "#/components/responses/Found" }
         "304": { $ref: "#/components/responses/Unchanged" }
         "404": { $ref: "#/components/responses/Missing" }
         "412": { $ref: "#/components/responses/Failed" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
+    head:
+      operationId: head
+      summary: Read the version and the TTL of a key
+      parameters:
+        - $ref: "#/components/parameters/consistency"
+      responses:
+        "200":
+          description: The key exists.
+          headers:
+            ETag: { $ref: "#/components/headers/ETag" }
+            Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
+        "304": { $ref: "#/components/responses/Unchanged" }
+        4XX: { description: "As for `get`, but without a body." }
+        5XX: { description: "As for `get`, but without a body." }
     put:
       operationId: put
       summary: Set a key
@@ -53,7 +57,9 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Value" }
       responses:
         "200": { $ref: "#/components/responses/Written" }
+        "409": { $ref: "#/components/responses/Restored" }
         "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
     patch:
@@ -65,7 +71,9 @@ paths:
       responses:
         "200": { $ref: "#/components/responses/Written" }
         "404": { $ref: "#/components/responses/Missing" }
+        "409": { $ref: "#/components/responses/Restored" }
         "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
     delete:
@@ -75,21 +83,21 @@ paths:
         - $ref: "#/components/parameters/requestId"
       responses:
         "200": { $ref: "#/components/responses/Written" }
+        "409": { $ref: "#/components/responses/Restored" }
         "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
   /v1/kv:
     parameters:
       - $ref: "#/components/parameters/timeout"
       - $ref: "#/components/parameters/session"
-      - $ref: "#/components/parameters/ifMatch"
-      - $ref: "#/components/parameters/ifNoneMatch"
     get:
       operationId: listOrGet
-      summary: List one page of a prefix, or read a key
-      description: Needs either `prefix` or `key`. `limit`, `page` and `keys_only` need `prefix`, and conditions need `key`.
+      summary: List one page of a prefix
+      description: To read one key, use `get` or `getByParameter`.
       parameters:
-        - { name: prefix, in: query, schema: { type: string, maxLength: 4096 } }
+        - { name: prefix, in: query, required: true, schema: { type: string, maxLength: 4096 } }
         - name: limit
           in: query
           schema: { type: integer, minimum: 1, maximum: 4294967295, default: 1000 }
@@ -98,25 +106,15 @@ paths:
           description: The `next_page` of the previous page.
           schema: { type: string }
         - { name: keys_only, in: query, schema: { type: boolean, default: false } }
-        - { name: key, in: query, schema: { type: string, minLength: 1, maxLength: 4096 } }
         - $ref: "#/components/parameters/consistency"
       responses:
         "200":
-          description: A page for `prefix`, or the value for `key`.
+          description: A page, which can be short or empty even if it is not the last.
           headers:
-            ETag: { $ref: "#/components/headers/ETag" }
-            Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
             Annulus-Node: { $ref: "#/components/headers/Node" }
             Annulus-Staleness-Ms: { $ref: "#/components/headers/Staleness" }
             Annulus-Session: { $ref: "#/components/headers/Session" }
-          content:
-            application/json:
-              schema: { $ref: "#/components/schemas/Page" }
-            application/octet-stream:
-              schema: { type: string, format: binary }
-        "304": { $ref: "#/components/responses/Unchanged" }
-        "404": { $ref: "#/components/responses/Missing" }
-        "412": { $ref: "#/components/responses/Failed" }
+          content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
     put:
@@ -126,10 +124,14 @@ paths:
         - $ref: "#/components/parameters/key"
         - $ref: "#/components/parameters/ttl"
         - $ref: "#/components/parameters/requestId"
+        - $ref: "#/components/parameters/ifMatch"
+        - $ref: "#/components/parameters/ifNoneMatch"
       requestBody: { $ref: "#/components/requestBodies/Value" }
       responses:
         "200": { $ref: "#/components/responses/Written" }
+        "409": { $ref: "#/components/responses/Restored" }
         "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
     patch:
@@ -139,10 +141,14 @@ paths:
         - $ref: "#/components/parameters/key"
         - { name: ttl, in: query, required: true, schema: { $ref: "#/components/schemas/Duration" } }
         - $ref: "#/components/parameters/requestId"
+        - $ref: "#/components/parameters/ifMatch"
+        - $ref: "#/components/parameters/ifNoneMatch"
       responses:
         "200": { $ref: "#/components/responses/Written" }
         "404": { $ref: "#/components/responses/Missing" }
+        "409": { $ref: "#/components/responses/Restored" }
         "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
     delete:
@@ -151,8 +157,31 @@ paths:
       parameters:
         - $ref: "#/components/parameters/key"
         - $ref: "#/components/parameters/requestId"
+        - $ref: "#/components/parameters/ifMatch"
+        - $ref: "#/components/parameters/ifNoneMatch"
       responses:
         "200": { $ref: "#/components/responses/Written" }
+        "409": { $ref: "#/components/responses/Restored" }
+        "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+  # The slash is optional. It gives the read a path of its own, because generators take one reply type per operation.
+  /v1/kv/:
+    get:
+      operationId: getByParameter
+      summary: Read a key that a path cannot hold, such as `..`
+      parameters:
+        - $ref: "#/components/parameters/key"
+        - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/timeout"
+        - $ref: "#/components/parameters/session"
+        - $ref: "#/components/parameters/ifMatch"
+        - $ref: "#/components/parameters/ifNoneMatch"
+      responses:
+        "200": { $ref: "#/components/responses/Found" }
+        "304": { $ref: "#/components/responses/Unchanged" }
+        "404": { $ref: "#/components/responses/Missing" }
         "412": { $ref: "#/components/responses/Failed" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
@@ -186,7 +215,9 @@ paths:
             Annulus-Session: { $ref: "#/components/headers/Session" }
             Idempotency-Key: { $ref: "#/components/headers/RequestId" }
           content: { application/json: { schema: { $ref: "#/components/schemas/Committed" } } }
+        "409": { $ref: "#/components/responses/Restored" }
         "412": { $ref: "#/components/responses/Failed" }
+        "422": { $ref: "#/components/responses/Reused" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
   /v1/watch:
@@ -322,7 +353,11 @@ components:
     requestId:
       name: Idempotency-Key
       in: header
-      description: A random id for this write. For ten minutes, a repeat gets the first result, and another request 422.
+      description: >-
+        A new random id for each write. For ten minutes, an identical repeat at any node of the cluster gets the first
+        result. The id is not recognised on another key, unless both keys have the same `{tag}`, nor at a standby or a
+        mirror, so the write is applied there again. A shard that has used up its budget for ids is slowed, but never
+        shut. Repeat a write that gets 429 after its Retry-After.
       schema: { type: string }
   headers:
     ETag:
@@ -349,6 +384,17 @@ components:
         application/octet-stream:
           schema: { type: string, format: binary, maxLength: 1048576 }
   responses:
+    Found:
+      description: The value.
+      headers:
+        ETag: { $ref: "#/components/headers/ETag" }
+        Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
+        Annulus-Node: { $ref: "#/components/headers/Node" }
+        Annulus-Staleness-Ms: { $ref: "#/components/headers/Staleness" }
+        Annulus-Session: { $ref: "#/components/headers/Session" }
+      content:
+        application/octet-stream:
+          schema: { type: string, format: binary }
     Written:
       description: The key's new version, which is 0 after a delete.
       headers:
@@ -385,6 +431,18 @@ components:
       description: The condition failed, and nothing was changed.
       headers:
         Idempotency-Key: { $ref: "#/components/headers/RequestId" }
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+    Restored:
+      description: >-
+        The Idempotency-Key was first used before a `restore --force`, which may have undone its write. This repeat was
+        not applied. Check the data, and use a new id. A restore with `--prefix` or `--missing`, or below state machine version 8,
+        invalidates no ids.
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+    Reused:
+      description: >-
+        The Idempotency-Key belongs to another request, or to this transaction with its steps in another order. That
+        request may have been applied, and this one was not. Below state machine version 8, a transaction whose first
+        change has another routing key is applied again.
       content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
     Error:
       description: Only 500 and 504 leave it open whether this attempt was applied.

@@ -92,9 +92,18 @@ def check_openapi(cluster: WebCluster) -> None:
     options += " --exclude-checks positive_data_acceptance"
     # Locks and watches wait.
     options += " --max-response-time 65 --request-timeout 65"
+    # This path also serves the writes of /v1/kv, which the file describes only once.
+    settings = ["[[operations]]", 'include-path = "/v1/kv/"', 'phases.coverage.unexpected-methods = ["POST", "TRACE"]']
+    Path("schemathesis.toml").write_text("\n".join(settings))
     command = [sys.executable, "-m", "schemathesis.cli", "run", ROOT / "docs/reference/openapi.yaml", *options.split()]
     subprocess.run([*command, "--url", cluster.url], env=ENVIRONMENT, timeout=5 * TIMEOUT_S, check=True)
-    assert json.loads(succeed(cluster.port + 2, "GET", "/v1/kv?prefix="))["entries"], "no generated write succeeded"
+    # The keys prove nothing, because generated deletes and TTLs can remove them all.
+    metrics = succeed(cluster.port + 2, "GET", "/metrics").decode()
+    puts, failed_puts = (
+        sum(map(int, re.findall(rf'^{name}{{.*operation="put"}} (\d+)', metrics, re.MULTILINE)))
+        for name in ["annulus_requests_total", "annulus_request_errors_total"]
+    )
+    assert puts > failed_puts, "no generated write succeeded"
     print("ok: the server conforms to the OpenAPI file")
 
 
@@ -287,7 +296,11 @@ def check_memory(cluster: WebCluster) -> None:
         unsent = {}
         for number in range(CONNECTIONS):
             # An upload stops just before its end. One download would fit in the kernel's buffers, so each asks for 8.
-            upload = head(f"PUT /v1/kv/slow{number}", f"Content-Length: {MIB}") + bytes(MIB - 1)
+            if number % 2:
+                upload = head(f"PUT /v1/kv/slow{number}", "Transfer-Encoding: chunked") + b"%x\r\n" % MIB
+            else:
+                upload = head(f"PUT /v1/kv/slow{number}", f"Content-Length: {MIB}")
+            upload += bytes(MIB - 1)
             for request in [upload, 8 * head(f"GET /v1/kv/large{number % 8}")]:
                 connection = stack.enter_context(socket.socket())
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
