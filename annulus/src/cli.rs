@@ -355,6 +355,7 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
         http = info.http_addr,
         "node is listening and advertises these addresses"
     );
+    report_start();
     let (reason, code) = tokio::select! {
         name = signals.next() => (name.to_owned(), 0),
         reason = env.tasks.stop_requested() => (reason, 1),
@@ -362,6 +363,14 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
     tracing::info!(reason, "stopping");
     node.stop(&reason).await;
     Ok(code)
+}
+
+/// Lets `systemctl start` return, if systemd runs this process. This does not wait for a cluster, because the other
+/// nodes and `annulus init` may be run only afterwards.
+fn report_start() {
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot report the start at NOTIFY_SOCKET, so systemd keeps waiting for it");
+    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "the tests observe a real process from outside")]
 
 mod levels;
+mod systemd;
 
 use std::io::Write as _;
 use std::os::fd::OwnedFd;
