@@ -7,14 +7,15 @@
 //! key suffix                         value
 //! none                               version u8 = 1 | next trim ms u64 | periods u32 | (period u32 | bytes u64)...
 //!                                    | the suffix of the last trimmed row of the first period, if any
-//!                                    version u8 = 2 | generation u32 | last token u32 | the fields of version 1
+//!                                    version u8 = 2 | generation u32 | last token u32 | marker balance i64
+//!                                    | the fields of version 1
 //! period u32 | token u32 | id u128   version u8 = 1 | request hash u128 | outcome
 //!                                    version u8 = 2 | owner 16 bytes | the fields of version 1
 //!                                    version u8 = 3 | generation u32 | a row of version 1 or 2
 //! ```
 //!
 //! Each restore starts a new *generation*. A field that a layout lacks is 0. A [marker](crate::intents::Marker) is a row
-//! like any other, whose outcome is `OpIdReused`.
+//! like any other, whose outcome is `OpIdReused`. It cannot be refused, so it counts towards the budget of its home.
 //!
 //! # Invariants
 //!
@@ -48,6 +49,7 @@ const PACED_BYTES: u64 = 64 * 1024 * 1024;
 const RESERVED_BYTES: u64 = 64 * 1024;
 /// The size of a row besides its value.
 const ROW_OVERHEAD_BYTES: u64 = 32;
+const MARKER_BYTES: i64 = 50;
 /// The periods of all shards end at about the same time, so trimming is spread over this time, in steps.
 const TRIM_SPAN_MS: u64 = PERIOD_MS / 2;
 const TRIM_INTERVAL_MS: u64 = 1_000;
@@ -66,13 +68,12 @@ pub fn id_of_text(text: &[u8]) -> u128 {
 
 /// Makes the error of one attempt describe all attempts with its request id, of which this node may know nothing.
 ///
-/// Only an answer from the table, or input that no attempt could have passed with, proves that none was applied.
+/// Only a stored failure, or input that no attempt could have passed with, proves that none was applied. After
+/// `OpIdReused`, the same steps may have committed in another order.
 #[must_use]
 pub fn across_attempts(error: Error) -> Error {
     let covers_all = match &error.kind {
-        ErrorKind::PreconditionFailed { .. } | ErrorKind::Fenced { .. } | ErrorKind::OpIdReused => {
-            true
-        }
+        ErrorKind::PreconditionFailed { .. } | ErrorKind::Fenced { .. } => true,
         kind @ ErrorKind::BadRequest { .. } => !kind.is_prefix_full() && !kind.is_lease_ended(),
         _ => false,
     };
@@ -151,6 +152,8 @@ pub(crate) struct RequestIds {
     generation: u32,
     /// The routing key's hash in the newest row.
     last_token: Token,
+    /// For the newest period, the size of the markers that its ids have caused, minus that of the markers among its rows.
+    marker_balance: i64,
     is_changed: bool,
     size: Arc<AtomicU64>,
 }
@@ -188,9 +191,11 @@ impl RequestIds {
     }
 
     fn decode(mut row: Bytes) -> Result<Self, Undecodable> {
-        let (generation, last_token) = match row.try_get_u8()? {
-            HEAD_VERSION => (0, Token(0)),
-            GENERATION_HEAD_VERSION => (row.try_get_u32()?, Token(row.try_get_u32()?)),
+        let (generation, last_token, marker_balance) = match row.try_get_u8()? {
+            HEAD_VERSION => (0, Token(0), 0),
+            GENERATION_HEAD_VERSION => {
+                (row.try_get_u32()?, Token(row.try_get_u32()?), row.try_get_i64()?)
+            }
             _ => return Err(Undecodable("request id head version")),
         };
         let (next_trim_ms, mut periods) = (row.try_get_u64()?, BTreeMap::new());
@@ -198,7 +203,15 @@ impl RequestIds {
             periods.insert(row.try_get_u32()?, row.try_get_u64()?);
         }
         let trimmed = Bytes::copy_from_slice(&row);
-        Ok(Self { periods, next_trim_ms, trimmed, generation, last_token, ..Self::default() })
+        Ok(Self {
+            periods,
+            next_trim_ms,
+            trimmed,
+            generation,
+            last_token,
+            marker_balance,
+            ..Self::default()
+        })
     }
 
     /// Adds the head to the engine batch if it has changed.
@@ -212,13 +225,14 @@ impl RequestIds {
             *self = Self { size: self.size(), ..Self::default() };
             return batch.delete(head_key(prefix));
         }
-        let mut row = BytesMut::with_capacity(21 + 12 * self.periods.len() + self.trimmed.len());
-        if self.generation == 0 && self.last_token == Token(0) {
+        let mut row = BytesMut::with_capacity(29 + 12 * self.periods.len() + self.trimmed.len());
+        if self.generation == 0 && self.last_token == Token(0) && self.marker_balance == 0 {
             row.put_u8(HEAD_VERSION);
         } else {
             row.put_u8(GENERATION_HEAD_VERSION);
             row.put_u32(self.generation);
             row.put_u32(self.last_token.0);
+            row.put_i64(self.marker_balance);
         }
         row.put_u64(self.next_trim_ms);
         row.put_u32(self.periods.len() as u32);
@@ -265,7 +279,7 @@ impl RequestIds {
         }
     }
 
-    /// Whether a new row for `token` must be refused, in an entry of this state machine version.
+    /// Whether a new id for `token` must be refused, in an entry of this state machine version.
     pub(crate) fn is_full(&self, token: Token, now_ms: u64, version: u16) -> bool {
         let mut limit = BURST_BYTES;
         if version >= ID_PACING_VERSION {
@@ -273,7 +287,13 @@ impl RequestIds {
             let reserved = if token == self.last_token { RESERVED_BYTES } else { 0 };
             limit += released.saturating_sub(reserved);
         }
-        self.periods.get(&period_of(now_ms)).is_some_and(|bytes| *bytes >= limit)
+        self.spent(now_ms) >= limit
+    }
+
+    /// How much of the current period's budget is used.
+    pub(crate) fn spent(&self, now_ms: u64) -> u64 {
+        let bytes = self.periods.get(&period_of(now_ms));
+        bytes.map_or(0, |bytes| bytes.saturating_add_signed(self.marker_balance))
     }
 
     /// Counts a mutation that was just executed, and returns the engine key and row to store for it.
@@ -282,16 +302,26 @@ impl RequestIds {
         prefix: Prefix,
         (token, id): (Token, u128),
         now_ms: u64,
-        version: u16,
         executed: &Executed,
     ) -> (Bytes, Bytes) {
-        if version >= ID_PACING_VERSION {
-            self.last_token = token;
-        }
         let (period, row) = (period_of(now_ms), executed.encode());
+        if !self.periods.contains_key(&period) {
+            self.marker_balance = 0;
+        }
         *self.periods.entry(period).or_default() += row.len() as u64 + ROW_OVERHEAD_BYTES;
         self.is_changed = true;
         (row_key(prefix, period, token, id), row)
+    }
+
+    /// Notes that the row just recorded is an id of `token`, whose mutation leaves this many markers.
+    pub(crate) fn note_id(&mut self, token: Token, markers: usize) {
+        self.last_token = token;
+        self.marker_balance += MARKER_BYTES * markers as i64;
+    }
+
+    /// Notes that the row just recorded is a marker.
+    pub(crate) fn note_marker(&mut self) {
+        self.marker_balance -= MARKER_BYTES;
     }
 
     /// When [`Self::expire`] next has work, on the shard's replicated clock.
@@ -355,9 +385,9 @@ impl RequestIds {
         Ok(())
     }
 
-    /// Pretends that the current period has this many MiB of rows.
+    /// Pretends that the current period has used up its burst.
     #[cfg(test)]
-    pub(crate) fn fill(&mut self, now_ms: u64, mib: u64) {
-        self.periods.insert(period_of(now_ms), mib << 20);
+    pub(crate) fn fill(&mut self, now_ms: u64) {
+        self.periods.insert(period_of(now_ms), BURST_BYTES);
     }
 }

@@ -74,12 +74,15 @@ impl DecodedOp {
         let with_id = |id, token, body: Bytes| {
             let own_hash = RequestHash::of(&body);
             let op = Op::decode(body).ok().filter(Op::is_mutation);
-            let (hash, marker) = match &op {
-                Some(Op::Decide(decide)) => (decide.hash, decide.decision.marker),
-                _ => (own_hash, None),
-            };
-            let marker = marker.filter(|_| version >= ID_MARKER_VERSION);
-            (Some(MutationId { id, token, hash, marker }), op)
+            let mut mutation = MutationId { id, token, hash: own_hash, marker: None, markers: 0 };
+            if let Some(Op::Decide(decide)) = &op {
+                mutation.hash = decide.hash;
+                if version >= ID_MARKER_VERSION {
+                    mutation.marker = decide.decision.marker;
+                    mutation.markers = decide.decision.record.intents.len();
+                }
+            }
+            (Some(mutation), op)
         };
         let (mutation, op) = match decoded {
             Ok(Op::Identified(Identified { id, token, body })) => {

@@ -1,13 +1,15 @@
 //! Looks up a mutation's id before it is executed, and stores its outcome afterwards (W3).
 
+use std::sync::Arc;
+
 use annulus_engine::EngineError;
-use annulus_types::features::{ID_MARKER_VERSION, WRITER_EVICTION_VERSION};
+use annulus_types::features::{ID_PACING_VERSION, WRITER_EVICTION_VERSION};
 use annulus_types::{Owner, Token};
 
 use super::state::{Entry, ShardState};
 use super::unreadable;
-use crate::intents::Marker;
-use crate::operation::{Finish, Identity, Prepare};
+use crate::intents::{Intent, Marker};
+use crate::operation::{Finish, Identity};
 use crate::outcome::Outcome;
 use crate::request_ids::Executed;
 use crate::writers::{OpId, Rejection, RequestHash, Verdict};
@@ -18,6 +20,8 @@ pub(super) struct MutationId {
     pub(super) token: Token,
     pub(super) hash: RequestHash,
     pub(super) marker: Option<Marker>,
+    /// How many other tokens store the marker if the mutation commits.
+    pub(super) markers: usize,
 }
 
 impl ShardState {
@@ -34,6 +38,11 @@ impl ShardState {
             }
             Identity::Request { id, is_replay_only } => (id, is_replay_only),
         };
+        let is_rival = |intent: &Arc<Intent>| intent.marker == mutation.marker;
+        if mutation.marker.is_some() && self.intents.holders(mutation.token).iter().any(is_rival) {
+            // Another order may have committed. Its lock holds the mutation back until that is known here.
+            return Ok(None);
+        }
         // The marker comes first, because another order may have committed after this one failed.
         let ids = mutation.marker.map(Marker::id).into_iter().chain([id]);
         let keys_of = |id| self.request_ids.keys_of(self.head.prefix, mutation.token, id, now_ms);
@@ -51,19 +60,11 @@ impl ShardState {
                 Some(first.answer(entry.caller, mutation.hash, self.request_ids.generation()))
             }
             None if is_replay_only => Some(Outcome::OutsideWindow),
-            None => self.is_out_of_ids(mutation.token, entry).then_some(Outcome::RequestIdsFull),
+            None => self
+                .request_ids
+                .is_full(mutation.token, now_ms, entry.version)
+                .then_some(Outcome::RequestIdsFull),
         })
-    }
-
-    fn is_out_of_ids(&self, token: Token, entry: &Entry<'_>) -> bool {
-        self.request_ids.is_full(token, self.head.shard_time_ms(entry.group_time_ms), entry.version)
-    }
-
-    /// Markers count towards the budget of ids, and `Finish` cannot be refused, so `Prepare` is.
-    pub(super) fn refuses_marker(&self, prepare: &Prepare, entry: &Entry<'_>) -> bool {
-        prepare.marker.is_some()
-            && entry.version >= ID_MARKER_VERSION
-            && self.is_out_of_ids(prepare.part.token(), entry)
     }
 
     /// Stores the marker of the intent that `finish` is about to commit, if any.
@@ -74,6 +75,7 @@ impl ShardState {
             && intent.revision == finish.committed
         {
             self.record_row((token, marker.id()), None, RequestHash(0), Outcome::OpIdReused, entry);
+            self.request_ids.note_marker();
         }
     }
 
@@ -110,7 +112,11 @@ impl ShardState {
         match mutation.id {
             Identity::Writer(id) => self.writers.record(&id, mutation.hash, outcome),
             Identity::Request { id, .. } => {
+                let markers = outcome.committed_by().map_or(0, |_| mutation.markers);
                 self.record_row((mutation.token, id), entry.caller, mutation.hash, outcome, entry);
+                if entry.version >= ID_PACING_VERSION {
+                    self.request_ids.note_id(mutation.token, markers);
+                }
             }
         }
     }
@@ -125,7 +131,7 @@ impl ShardState {
     ) {
         let (prefix, now_ms) = (self.head.prefix, self.head.shard_time_ms(entry.group_time_ms));
         let executed = Executed { generation: self.request_ids.generation(), owner, hash, outcome };
-        let (key, row) = self.request_ids.record(prefix, id, now_ms, entry.version, &executed);
+        let (key, row) = self.request_ids.record(prefix, id, now_ms, &executed);
         entry.batch.put(key.clone(), row.clone());
         entry.request_rows.insert(key, row);
     }

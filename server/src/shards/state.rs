@@ -209,9 +209,6 @@ impl ShardState {
             Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, &keys, entry),
             Scope::Shard(token) if self.head.owns(token) => {
                 let keys = match &op {
-                    Op::Prepare(prepare) if self.refuses_marker(prepare, entry) => {
-                        return Ok(Outcome::RequestIdsFull);
-                    }
                     Op::Prepare(_) => {
                         self.defer_ranges(&op, entry);
                         keys

@@ -70,7 +70,7 @@ fn full_period_and_full_prefix_reject_only_new_ids() {
     let first = fixture.one(once(1, &write));
     let outcomes = fixture.all([wrap(1, true, &write), wrap(2, true, &write)]);
     assert_eq!(outcomes, [first.clone(), Outcome::OutsideWindow]);
-    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0, 64);
+    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0);
     assert_eq!(fixture.all([once(1, &write), once(2, &write)]), [first, Outcome::RequestIdsFull]);
     assert_eq!(version(&fixture.one(write.clone())), 2);
     fixture.idle_for(PERIOD_MS);
@@ -81,7 +81,7 @@ fn full_period_and_full_prefix_reject_only_new_ids() {
 fn busy_key_is_slowed_down_and_leaves_room_for_others() {
     let mut fixture = Fixture { version: ID_PACING_VERSION, ..Fixture::new() };
     let first = fixture.one(once(1, &incr("busy", 1)));
-    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0, 64);
+    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0);
     let mut ids = 2..;
     let mut accepted = |fixture: &mut Fixture, name: &str, count| {
         let outcomes = fixture.all(ids.by_ref().take(count).map(|id| once(id, &incr(name, 1))));
@@ -193,7 +193,7 @@ fn rows_keep_their_layout() {
     fixture.version = ID_GENERATION_VERSION;
     fixture.all([advance(100), by(9, &once(8, &write))]);
     let periods = [&[0, 0, 0, 1, 0, 0, 0, 3][..], &155_u64.to_be_bytes()].concat();
-    let head = [&[2, 0, 0, 0, 1][..], &token, &[0; 8], &periods].concat();
+    let head = [&[2, 0, 0, 0, 1][..], &token, &[0; 16], &periods].concat();
     let values: Vec<_> = stored(&fixture).into_iter().map(|(_, value)| value).collect();
     assert_eq!(values, [head, row.clone(), [&[3, 0, 0, 0, 1][..], &row].concat()]);
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use annulus_client::{Error, ErrorKind};
+use annulus_client::{Error, ErrorKind, MayHaveApplied};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
@@ -116,7 +116,16 @@ impl Client {
             self.increment_pair([PAIR[1], PAIR[0]], id)
         );
         let backward = backward.map(|sums| vec![sums[1], sums[0]]);
-        let results = [forward, backward].map(|result| result.map_err(|error| error.kind.name()));
+        let results = [forward, backward];
+        let is_rejected = |result: &Result<_, Error>| {
+            result.as_ref().is_err_and(|error| error.may_have_applied == MayHaveApplied::No)
+        };
+        if results.iter().all(is_rejected) {
+            for name in PAIR {
+                self.world.seen.lock().counters.rejected(name);
+            }
+        }
+        let results = results.map(|result| result.map_err(|error| error.kind.name()));
         self.trace(format_args!("the pair was incremented in both orders: {results:?}"));
         if results.iter().all(Result::is_ok) || results == [Err("OpIdReused"), Err("OpIdReused")] {
             let detail = format!("two orders of one transaction returned {results:?}");

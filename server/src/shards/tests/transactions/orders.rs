@@ -4,7 +4,6 @@ use annulus_types::features::{ID_MARKER_VERSION, REQUEST_ID_VERSION};
 
 use super::*;
 use crate::operation::Identity;
-use crate::request_ids::PERIOD_MS;
 
 const ID: u128 = 7;
 
@@ -79,8 +78,11 @@ fn stored_failure_is_not_reported_once_another_order_has_committed() {
     fixture.one(put("a", "0"));
     assert_eq!(complete(&mut fixture, transfer(1, 0)).committed_by(), None);
     fixture.one(put("a", "2"));
-    assert_eq!(complete(&mut fixture, transfer(2, 1)).committed_by(), Some(2));
-    assert_eq!(complete(&mut fixture, transfer(3, 0)), Outcome::OpIdReused);
+    let other = transfer(2, 1).prepared(&mut fixture);
+    assert_eq!(fixture.one(decide(&other)).committed_by(), Some(2));
+    assert_eq!(fixture.one(decide(&transfer(3, 0))), blocked("a", false));
+    other.settle(&mut fixture);
+    assert_eq!(complete(&mut fixture, transfer(4, 0)), Outcome::OpIdReused);
 }
 
 #[test]
@@ -110,13 +112,27 @@ fn older_entries_store_no_marker_and_their_ids_survive_the_upgrade() {
 }
 
 #[test]
-fn full_shard_refuses_to_prepare_a_marker_but_finishes_one() {
-    let mut fixture = bank(ID_MARKER_VERSION);
-    let run = transfer(1, 0).prepared(&mut fixture);
+fn markers_count_towards_the_budget_of_their_home() {
+    let mut fixture = Fixture { version: ID_MARKER_VERSION, ..two_shards() };
+    let (home, other) = (SHARD, ShardId(4));
+    let names = (0..100).map(|number| format!("account {number}"));
+    let shard_of = |name: &String| fixture.shards.find(token_of(name.as_bytes())).unwrap().id;
+    let (near, far): (Vec<_>, Vec<_>) = names.partition(|name| shard_of(name) == home);
+    let items: Vec<_> = near[..1].iter().chain(&far).map(|name| add(name, 1)).collect();
+    let mut run = with_request_id(1, &request(&[], &items));
+    let steps = run.prepares().into_iter().map(|prepare| (other, prepare)).collect();
+    for (token, outcome) in run.plan.parts.keys().zip(fixture.apply(steps)) {
+        let Outcome::Transacted { report, at } = outcome else { panic!("{outcome:?}") };
+        run.votes.insert(*token, Vote { intent: Some(at.revision.0), report });
+    }
+    let spent = |fixture: &Fixture| {
+        [home, other]
+            .map(|shard| fixture.machine.applied.lock().states[&shard].request_ids.spent(0))
+    };
     fixture.one(decide(&run));
-    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().request_ids.fill(0, 128);
-    run.settle(&mut fixture);
-    assert_eq!(fixture.all(transfer(2, 1).prepares()), vec![Outcome::RequestIdsFull; 2]);
-    fixture.idle_for(PERIOD_MS);
-    assert_eq!(complete(&mut fixture, transfer(3, 1)), Outcome::OpIdReused);
+    let finishes = run.resolve(&mut fixture);
+    fixture.apply(finishes.into_iter().map(|finish| (other, finish)).collect());
+    let (after, marker_bytes) = (spent(&reopened(fixture)), 50 * far.len() as u64);
+    assert!(after[0] > marker_bytes && marker_bytes > 1_000, "{after:?}");
+    assert_eq!(after[1], 0);
 }
