@@ -7,7 +7,8 @@ everything that it starts, so a failure leaves no process behind.
 - `waiting`, `network` and `processes` wait for conditions, reserve ports, and run programs.
 - `nodes` composes `annulus start` and `annulus dev`.
 - `clients` installs the Python client and generates gRPC stubs, and `manual` reads the manual's examples.
-- `cluster`, `backup_log`, `placement`, `balancer` and `web` have the setups that several scripts use.
+- `private_network` gives a part its own network and name server, and `machine` boots a systemd in it.
+- `cluster`, `backup_log`, `placement`, `balancer`, `rolling` and `web` have the setups that several scripts use.
 """
 
 from pathlib import Path
