@@ -62,6 +62,7 @@ pub(crate) async fn wait_for_predecessor(
     let builder = Client::builder().env(local.env.clone());
     let mut is_logged = false;
     loop {
+        local.env.network.look_up(&predecessor.addr).await;
         let addresses = [predecessor.addr.clone()].into();
         let running =
             RunningNodes::probe(&builder, &table.cluster.0, addresses, PROBE_TIMEOUT).await;

@@ -7,6 +7,7 @@ pub(crate) mod health;
 pub(crate) mod history;
 mod hot;
 mod led_shards;
+mod lookups;
 pub(crate) mod monitor;
 pub(crate) mod replicas;
 pub(crate) mod scrub;

@@ -1,6 +1,8 @@
-//! The rules about how nodes are set up: certificates, files, security settings, memory and plain-text clients.
+//! The rules about how nodes are set up: certificates, files, security settings, memory, plain-text clients and
+//! name servers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_text::units::human_bytes;
@@ -22,6 +24,7 @@ pub fn check(sample: &Sample) -> Vec<Finding> {
         findings.extend(memory(id, setup));
         findings.extend(setup.has_empty_jwks.then(|| empty_jwks(id)));
         findings.extend(plain_text(id, &setup.plain_text_clients));
+        findings.extend(slow_lookups(id, &setup.slow_lookups));
     }
     findings.extend(different_settings(sample));
     findings.extend(flags::check(sample));
@@ -76,6 +79,24 @@ fn plain_text(id: u32, clients: &[v1::PlainTextClient]) -> Option<Finding> {
         let action = "Switch them to TLS before you set `tls-mode require`, which refuses them.";
         Finding::new("plain-text-clients", Some(id), problem, action)
     })
+}
+
+fn slow_lookups(id: u32, lookups: &[v1::SlowLookup]) -> Option<Finding> {
+    let (slowest, others) = lookups.split_first()?;
+    let seconds = Duration::from_millis(slowest.took_ms).as_secs_f64();
+    let outcome = if slowest.is_resolved { "" } else { ", without an address so far" };
+    let others = match others.len() {
+        0 => String::new(),
+        1 => " One other name is slow too.".to_owned(),
+        count => format!(" {count} other names are slow too."),
+    };
+    let problem = format!(
+        "Node {id} took {seconds:.1} s to look up {}{outcome}.{others} This delays restarts and changes of address.",
+        slowest.name
+    );
+    let action = "Check each name server in the node's /etc/resolv.conf, and repair or remove those that do not \
+        answer. `options timeout:1` there, or a local DNS cache, shortens the wait.";
+    Some(Finding::new("slow-dns", Some(id), problem, action).brief_if(true))
 }
 
 /// Compares each setting among the nodes that report it.
@@ -156,6 +177,27 @@ mod tests {
             "ignored-file: Node 1 ignores a file: f is bad.",
             "certificate-expiry: On node 2, the CA in ca.pem expires in less than a day.",
             r#"plain-text-clients: Node 3 has clients that use plain text: 10.0.0.7:5 ("app\t1")."#,
+        ];
+        assert_eq!(findings, expected);
+    }
+
+    #[test]
+    fn slowest_lookup_of_each_node_is_named() {
+        let lookup = |name: &str, took_ms, is_resolved| v1::SlowLookup {
+            name: name.into(),
+            took_ms,
+            is_resolved,
+        };
+        let findings = found(|id, _, setup| match id {
+            1 => setup.slow_lookups = vec![lookup("db2", 5_010, true), lookup("db3", 5_000, true)],
+            2 => setup.slow_lookups = vec![lookup("db1", 700, false)],
+            _ => {}
+        });
+        let expected = [
+            "slow-dns: Node 1 took 5.0 s to look up db2. One other name is slow too. This delays restarts and changes \
+                of address.",
+            "slow-dns: Node 2 took 0.7 s to look up db1, without an address so far. This delays restarts and changes \
+                of address.",
         ];
         assert_eq!(findings, expected);
     }

@@ -10,6 +10,7 @@ pub mod clock;
 mod dial;
 pub mod disk;
 pub mod logging;
+pub mod names;
 pub mod network;
 mod pool;
 pub mod random;

@@ -1,20 +1,24 @@
 //! The network abstraction: small object-safe traits for listening and connecting, over byte streams.
 //!
 //! tonic runs on these streams, so the same code serves production, the simulation and a fault-injecting proxy.
-//! Connecting has a timeout per resolved address (see `dial`); callers apply the overall timeout.
+//! Connecting has a timeout per resolved address (see `dial`); callers apply the overall timeout. It may
+//! be shorter than a slow name lookup, provided that they try again (see [`names`]).
 
 use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpSocket;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::dial;
+use crate::names::{self, Hold, Resolver};
 
 /// A connected byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -36,6 +40,11 @@ pub trait Network: Send + Sync + Debug {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>>;
     /// Connects to `addr` (`host:port`). Dropping the future cancels the attempt.
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
+    /// Waits until the host in `addr` is resolved or its lookup has failed, which `connect` then reports. Call it before
+    /// a timeout starts, if there is only one attempt to connect.
+    fn look_up<'a>(&'a self, _addr: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// The operating system's TCP stack.
@@ -98,7 +107,6 @@ impl Listener for RealListener {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is the wrapper that all other code must use")]
 impl Network for RealNetwork {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>> {
         Box::pin(async move {
@@ -114,13 +122,69 @@ impl Network for RealNetwork {
     }
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        Box::pin(async move {
-            // Resolve on every attempt, because the addresses of a host name can change.
-            let addrs = tokio::net::lookup_host(addr).await?;
-            let stream = dial::first(addrs, tokio::net::TcpStream::connect).await?;
-            stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as Stream)
-        })
+        Box::pin(connect(&names::SYSTEM, addr))
+    }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move { drop(names::SYSTEM.resolve(addr).await) })
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "this is the wrapper that all other code must use")]
+pub(crate) async fn connect(resolver: &Arc<Resolver>, addr: &str) -> io::Result<Stream> {
+    let resolved = resolver.resolve(addr).await?;
+    let stream = tokio::select! {
+        biased;
+        addrs = resolved.changed() => dial::first(addrs, TcpStream::connect).await?,
+        connected = dial::first(resolved.addrs.clone(), TcpStream::connect) => connected?,
+    };
+    stream.set_nodelay(true)?;
+    Ok(Box::new(Outbound { stream, _name: resolved.hold }))
+}
+
+/// A connection that keeps the address of its host name known.
+struct Outbound {
+    stream: TcpStream,
+    _name: Option<Hold>,
+}
+
+impl AsyncRead for Outbound {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Outbound {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

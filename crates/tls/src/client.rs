@@ -182,4 +182,8 @@ impl Network for ClientNetwork {
             Ok(Box::new(dial::handshake(config, name, stream).await?) as Stream)
         })
     }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+        self.network.look_up(addr)
+    }
 }

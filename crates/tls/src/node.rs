@@ -357,4 +357,8 @@ impl Network for PeerNetwork {
             async move { self.dial(addr).await.inspect_err(|error| self.log_failure(addr, error)) },
         )
     }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+        self.network.look_up(addr)
+    }
 }

@@ -2,10 +2,11 @@
 //!
 //! A replica is tracked until it has caught up once, so a node that falls behind later stays ready. A replica without
 //! a reachable leader cannot catch up and is not waited for: its node must keep serving AP reads during a partition.
+//! Slow name lookups are not a partition, so the wait for a leader is longer by the time that they take.
 
 use std::time::Duration;
 
-use annulus_raft::Host;
+use annulus_raft::{Group, Host};
 use annulus_types::{GroupId, Role};
 use tokio::time::Instant;
 
@@ -29,6 +30,17 @@ impl CatchUp {
         }
     }
 
+    /// Whether every replica that the node needs had caught up at the last check.
+    pub(super) fn is_complete(&self, host: &Host) -> bool {
+        !self.behind.iter().filter_map(|id| host.group(*id)).any(|group| is_needed(&group))
+    }
+
+    /// Whether the node may still be making its first connections, if a lookup takes `lookup_time`.
+    pub(super) fn is_early(&self, host: &Host, lookup_time: Duration) -> bool {
+        // A peer may need two lookups, because its first may have begun before this node's record changed.
+        self.started.elapsed() < leader_timeout(host) + lookup_time * 2
+    }
+
     /// Checks the tracked replicas, and returns whether the node should wait for any of them.
     pub(super) fn is_pending(&mut self, host: &Host) -> bool {
         let timing = host.options().own.timing;
@@ -38,12 +50,19 @@ impl CatchUp {
             host.group(*id).is_some_and(|group| group.staleness_bound_us().is_none_or(is_stale))
         });
 
-        let timeout = timing.lease * LEADER_TIMEOUT_LEASES;
+        let timeout = leader_timeout(host);
         self.behind.iter().filter_map(|id| host.group(*id)).any(|group| {
-            let status = group.status();
-            // Do not wait for a learner, which is in no quorum, or for a halted replica, which makes no progress.
-            let is_needed = status.role != Role::Learner && status.halted.is_none();
-            self.started.elapsed() < timeout || is_needed && group.has_heard_leader(timeout)
+            self.started.elapsed() < timeout || is_needed(&group) && group.has_heard_leader(timeout)
         })
     }
+}
+
+/// A learner is in no quorum, and a halted replica makes no progress.
+fn is_needed(group: &Group) -> bool {
+    let status = group.status();
+    status.role != Role::Learner && status.halted.is_none()
+}
+
+fn leader_timeout(host: &Host) -> Duration {
+    host.options().own.timing.lease * LEADER_TIMEOUT_LEASES
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::forecast::Forecaster;
+use super::lookups;
 use super::setup::Setup;
 use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
@@ -91,7 +92,9 @@ impl Diagnostics {
         let probe_disk = request.probe_disk;
         let own = async {
             if probe_disk {
-                self.probe_disk().await;
+                let lookups = timeout(PROBE_TIMEOUT, Box::pin(lookups::probe(&self.view)));
+                // A lookup that takes longer is reported as slow.
+                let _ = tokio::join!(self.probe_disk(), lookups);
             }
             in_place(|| self.own())
         };

@@ -12,6 +12,7 @@ use annulus_proto::v1;
 use annulus_tls::NodeTls;
 use parking_lot::Mutex;
 
+use super::lookups;
 use crate::data_dir::identity::Identity;
 use crate::data_dir::stores;
 use crate::local::Local;
@@ -144,6 +145,7 @@ impl Setup {
             memory_budget_bytes: self.local.options.memory.total,
             memory_limit_bytes: *self.memory_limit_bytes.lock(),
             has_empty_jwks: self.authority.has_empty_jwks(),
+            slow_lookups: lookups::report(),
             plain_text_clients: self.plain_text.report(),
             expiring_certificate: tls
                 .map(|it| it.earliest_expiry().certificate)

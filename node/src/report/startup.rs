@@ -11,6 +11,7 @@
 //! - Every wait has a reason, which `/readyz` shows.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_raft::Host;
@@ -18,6 +19,7 @@ use annulus_types::{GroupId, GroupRoute, MemberRole, NodeId, Role, RoutingTable}
 use annulus_wal::StreamId;
 
 use super::catch_up::CatchUp;
+use super::lookups;
 use crate::data_dir::records;
 use crate::local::Local;
 use crate::state::startup::{FILE, OPENING, Startup};
@@ -87,7 +89,14 @@ impl StartupCheck {
                 startup.explain(&format!("its replica of group {group} is not rebuilt yet")),
             );
         }
-        if self.catch_up.get_or_insert_with(|| CatchUp::new(&host)).is_pending(&host) {
+        let catch_up = self.catch_up.get_or_insert_with(|| CatchUp::new(&host));
+        let is_pending = catch_up.is_pending(&host);
+        if !self.has_passed
+            && let Some(reason) = waiting_for_names(catch_up, &host, &table)
+        {
+            return Some(reason);
+        }
+        if is_pending {
             return Some("its replicas are catching up".to_owned());
         }
         if self.has_passed {
@@ -102,6 +111,27 @@ impl StartupCheck {
         let is_new = !voters.is_empty() && voters.iter().all(|it| it.check_caught_up().is_err());
         is_new.then(|| "none of its groups has had a leader yet".to_owned())
     }
+}
+
+/// Returns a reason to wait if slow lookups may be why the node has not reached its leaders, or any other node.
+fn waiting_for_names(catch_up: &CatchUp, host: &Host, table: &RoutingTable) -> Option<String> {
+    let is_alone = table.nodes.len() > 1 && !table.nodes.iter().any(|node| host.is_linked(node.id));
+    let is_caught_up = catch_up.is_complete(host);
+    if is_caught_up && !is_alone {
+        return None;
+    }
+    let lookups = lookups::of_peers(table);
+    let Some(slowest) = lookups.iter().max_by_key(|lookup| (!lookup.is_resolved, lookup.took))
+    else {
+        // A node with nothing to catch up on gets here before its first lookups can count as slow.
+        let is_connecting = is_caught_up && catch_up.is_early(host, Duration::ZERO);
+        return is_connecting.then(|| "is connecting to the other nodes".to_owned());
+    };
+    if slowest.is_resolved && !catch_up.is_early(host, slowest.took) {
+        return None;
+    }
+    let seconds = slowest.took.as_secs_f64();
+    Some(format!("its name lookups are slow: {} has taken {seconds:.1} s", slowest.name))
 }
 
 /// Returns a group in which this node's voter is not running, and which has other voters to rebuild it from.

@@ -37,6 +37,7 @@ pub(super) enum CallError {
 /// Resolves client addresses to peer addresses. Also returns an error message for each address that failed.
 pub(super) async fn resolve(env: &Env, endpoints: &[String]) -> (Vec<String>, Vec<String>) {
     let lookups = endpoints.iter().map(|addr| async move {
+        env.network.look_up(addr).await;
         match tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(peer_addr_of(env, addr))).await {
             Ok(Ok(peer)) => Ok(peer),
             Ok(Err(why)) => Err(format!("{addr}: {why}")),
@@ -74,6 +75,8 @@ pub(super) async fn call<R>(
     limit: Duration,
     rpc: Rpc<R>,
 ) -> Result<R, CallError> {
+    // A slow lookup must not make a running node count as lost.
+    env.network.look_up(addr).await;
     let attempt = async {
         let connecting = annulus_peers::channel(env, addr);
         let Ok(Ok(channel)) = tokio::time::timeout(SURVEY_TIMEOUT.min(limit), connecting).await

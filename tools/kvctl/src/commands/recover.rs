@@ -12,7 +12,9 @@ use annulus_client::lost_nodes::{Action, PROBE_TIMEOUT, RunningNodes, addresses_
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_health::{Cluster, restart_advice};
 use annulus_proto::v1;
+use annulus_runtime::{Network as _, RealNetwork};
 use annulus_text::table::{Table, commas, numbers, words};
+use futures_util::future::join_all;
 use serde::Serialize;
 
 use crate::consent::{self, Consent};
@@ -245,6 +247,8 @@ async fn check_not_serving(
     // An endpoint may lead to a node whose advertised address is out of reach or outdated.
     addresses.extend(context.endpoints.iter().cloned());
     let builder = context.builder().await?;
+    // A slow lookup must not make a serving node look silent.
+    join_all(addresses.iter().map(|address| RealNetwork.look_up(address))).await;
     let (mut running, status) = tokio::join!(
         RunningNodes::probe(&builder, &table.cluster_id, addresses, PROBE_TIMEOUT),
         Box::pin(client.status(false)),
