@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
+use annulus_client::agreement::Survey;
 use annulus_client::{Client, ClusterId, Error, ErrorKind, MayHaveApplied};
 use annulus_runtime::Env;
 use annulus_text::units::count_in;
@@ -285,10 +286,27 @@ async fn attempt(
             .await
             .map_err(|_| Error::unknown(ErrorKind::NotReady { reason: no_answer(endpoints) }))??,
     };
+    if !created.now && endpoints.len() > 1 {
+        Box::pin(check_existing(env, endpoints)).await?;
+    }
     if settings.auth && !created.now {
         check_auth(&client).await?;
     }
     Ok(created)
+}
+
+/// Checks that an existing cluster is that of the endpoints. Nodes that wait for `init` name no cluster, so one outdated
+/// name would otherwise make the command report a stranger's cluster as theirs.
+async fn check_existing(env: &Env, endpoints: &[String]) -> Result<(), Error> {
+    let builder = Client::builder().endpoints(endpoints.iter().cloned()).env(env.clone());
+    let survey = Survey::take(builder).await?;
+    let mut problem = survey.disagreement();
+    if let ([(member, cluster)], [other, ..]) = (&*survey.members, &*survey.unassigned) {
+        problem = Some(format!(
+            "only {member} is in cluster {cluster}, and {other} is in none; check the list and its DNS records"
+        ));
+    }
+    problem.map_or(Ok(()), |reason| Err(Error::refused(ErrorKind::NotReady { reason })))
 }
 
 async fn bootstrap(client: &Client, settings: Settings) -> Result<Created, Error> {

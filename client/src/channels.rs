@@ -5,7 +5,8 @@
 //! call opens a new one. [`Failure::Unreachable`] therefore guarantees that no byte of the request was sent. A request
 //! that may have been sent and gets no reply is [`Failure::NoReply`] or [`Failure::Stalled`].
 //!
-//! An advertised address may lead anywhere, so a call to one also waits for a handshake that identifies the node.
+//! An advertised address may lead anywhere, so a call to one also waits for a handshake that identifies the node. A
+//! connection that leads to another cluster is dropped, so that the next one follows a corrected DNS record.
 //!
 //! Key-value calls share one stream ([`Pipeline`]). Large calls use unary RPCs so that they do not block others, as do
 //! all calls to a node that does not support pipelining.
@@ -28,7 +29,7 @@ use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_runtime::{Clock, Env, OnEnd, Tasks};
+use annulus_runtime::{Clock, Env, OnEnd, Tasks, names};
 use annulus_tls::TLS_REQUIRED;
 use annulus_types::{ClusterId, Error, ErrorKind, Limit, NodeId};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
@@ -48,6 +49,8 @@ use crate::wire;
 
 /// When a node is unresponsive, this many other nodes are asked whether they can reach it.
 const WITNESSES: usize = 4;
+/// How long the witnesses get to show that the client's cluster still exists, after another one has answered.
+const OWN_CLUSTER_WAIT: Duration = Duration::from_secs(1);
 
 /// A client with invalid credentials reconnects to a node at most this often.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,9 +82,7 @@ impl<'a> Destination<'a> {
         let why = match found {
             Err(Failure::Unreachable(why)) => format!("handshake with {addr} failed: {why}"),
             Err(denied) => return Err(denied.clone()),
-            Ok(found) if self.cluster != Some(found.cluster) => {
-                format!("{addr} belongs to a different cluster, {}", found.cluster)
-            }
+            Ok(found) if self.cluster != Some(found.cluster) => foreign(addr, found.cluster),
             Ok(found) => match self.node.zip(found.node) {
                 Some((wanted, found)) if wanted != found => {
                     format!("expected node {wanted} at {addr}, found node {found}")
@@ -99,6 +100,8 @@ pub(crate) struct Channels {
     clock: Clock,
     dialer: Dialer,
     tasks: Tasks,
+    /// The client's cluster, once it is chosen. Several clients may share it.
+    pub(crate) cluster: Arc<OnceLock<ClusterId>>,
     /// The addresses of the nodes to ask whether an unresponsive node is still alive.
     witnesses: Mutex<Vec<String>>,
     slots: Mutex<Slots>,
@@ -141,7 +144,12 @@ pub(crate) struct CallRequest {
 
 impl Channels {
     /// Creates an empty pool. `is_node` means that the client runs inside a node and connects to peer ports.
-    pub(crate) fn new(env: &Env, is_node: bool, bearer: Bearer) -> Arc<Self> {
+    pub(crate) fn new(
+        env: &Env,
+        is_node: bool,
+        bearer: Bearer,
+        cluster: Arc<OnceLock<ClusterId>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             clock: env.clock.clone(),
             dialer: Dialer {
@@ -151,6 +159,7 @@ impl Channels {
                 tls_failures: Arc::default(),
             },
             tasks: env.tasks.clone(),
+            cluster,
             witnesses: Mutex::default(),
             slots: Mutex::default(),
         })
@@ -162,6 +171,7 @@ impl Channels {
             clock: self.clock.clone(),
             dialer: self.dialer.clone(),
             tasks: self.tasks.clone(),
+            cluster: Arc::clone(&self.cluster),
             witnesses: Mutex::new(self.witnesses.lock().clone()),
             slots: Mutex::default(),
         })
@@ -194,7 +204,7 @@ impl Channels {
                 if self.renews_credentials(&error, id, &connection) {
                     continue;
                 }
-                return Err(Failure::Reported(error));
+                return Err(Box::pin(self.refusal(addr, id, error, &deadline)).await);
             }
             self.forget(addr, id);
             if needs_tls(&status) {
@@ -207,6 +217,28 @@ impl Channels {
             }
         }
         Err(Failure::Unreachable(broken(addr)))
+    }
+
+    /// Classifies an error reply. If another cluster has taken over `addr` while the client's own cluster answers
+    /// elsewhere, the address counts as unreachable, so that the call moves on.
+    async fn refusal(
+        self: &Arc<Self>,
+        addr: &str,
+        id: u64,
+        error: Error,
+        deadline: &Deadline,
+    ) -> Failure {
+        if let ErrorKind::WrongCluster { actual } = error.kind
+            && let Some(&own) = self.cluster.get()
+            && actual != own
+        {
+            self.forget(addr, id);
+            let limit = OWN_CLUSTER_WAIT.min(deadline.left().unwrap_or_default() / 2);
+            if let Ok(Some(_)) = tokio::time::timeout(limit, self.witness(addr, own)).await {
+                return Failure::Unreachable(foreign(addr, actual));
+            }
+        }
+        Failure::Reported(error)
     }
 
     /// Sends a key-value call, pipelined if possible, and waits for the reply.
@@ -285,6 +317,28 @@ impl Channels {
         self.link(to, REDIAL_INTERVAL).await.is_ok()
     }
 
+    /// Starts to connect to `addr` in the background.
+    pub(crate) fn open(self: &Arc<Self>, addr: &str) {
+        self.slot(Destination::unchecked(addr));
+    }
+
+    /// The cluster of the node at `addr`, which may differ from the `expected` one. Repeats a failed handshake.
+    pub(crate) async fn identify(
+        self: &Arc<Self>,
+        addr: &str,
+        expected: ClusterId,
+    ) -> Result<ClusterId, Failure> {
+        let slot = self.slot(Destination { addr, cluster: Some(expected), node: None });
+        let connecting = slot.connecting.await;
+        let connection = connecting.map_err(|why| Failure::Unreachable(why.to_string()))?;
+        Ok(connection.identity.clone().await?.cluster)
+    }
+
+    /// Makes the next call to `addr` open a new connection. Calls in flight continue.
+    pub(crate) fn discard(&self, addr: &str) {
+        self.slots.lock().by_addr.remove(addr);
+    }
+
     /// Drops the connection to `addr` if its handshake has succeeded, so that the address is resolved again.
     pub(crate) fn disconnect(&self, addr: &str) {
         for connection in self.working() {
@@ -343,8 +397,8 @@ impl Channels {
         *self.witnesses.lock() = addrs;
     }
 
-    /// Probes addresses other than `silent` and returns the first reply from `cluster`. Stays pending if there is none.
-    async fn witness(self: &Arc<Self>, silent: &str, cluster: ClusterId) -> Identity {
+    /// Probes addresses other than `silent` and returns the first reply from `cluster`.
+    async fn witness(self: &Arc<Self>, silent: &str, cluster: ClusterId) -> Option<Identity> {
         let (mut addrs, connected) =
             (self.witnesses.lock().clone(), self.connected(Some(cluster), None));
         addrs.retain(|addr| addr != silent);
@@ -357,10 +411,10 @@ impl Channels {
         }
         while let Some(reply) = probes.next().await {
             if let Some(reply) = reply.filter(|reply| reply.cluster == cluster) {
-                return reply;
+                return Some(reply);
             }
         }
-        std::future::pending().await
+        None
     }
 
     /// Returns a connection and the time limits that remain for the request.
@@ -411,10 +465,16 @@ impl Channels {
                 Failure::Unreachable(format!("cannot connect to {}: {why}", to.addr))
             })?;
             if to.cluster.is_some() {
-                match connection.identity.peek() {
-                    Some(found) => to.check(found)?,
-                    None => to.check(&connection.identity.clone().await)?,
+                let checked = match connection.identity.peek() {
+                    Some(found) => to.check(found),
+                    None => to.check(&connection.identity.clone().await),
+                };
+                if checked.is_err()
+                    && connection.identified().is_some_and(|it| Some(it.cluster) != to.cluster)
+                {
+                    self.forget(to.addr, id);
                 }
+                checked?;
             }
             Ok(Link { id, connection, pipeline })
         };
@@ -478,8 +538,12 @@ pub(crate) fn broken(addr: &str) -> String {
     )
 }
 
+fn foreign(addr: &str, cluster: ClusterId) -> String {
+    format!("{addr} belongs to a different cluster, {cluster}")
+}
+
 fn unconnected(addr: &str) -> Failure {
-    Failure::Delayed(format!("timed out connecting to {addr}"))
+    Failure::Delayed(format!("timed out connecting to {addr}{}", names::timeout_cause(addr)))
 }
 
 pub(crate) fn late(addr: &str) -> Error {

@@ -37,6 +37,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use self::builder::Builder;
+pub(crate) use self::discovery::send_routes;
 use self::exactly_once::WriterPool;
 use crate::cached::Caches;
 use crate::calls::{Call, CloseWriter, Prepared};
@@ -227,6 +228,15 @@ impl Client {
             let unusable = Error::refused(ErrorKind::Internal { id });
             Error { may_have_applied: MayHaveApplied::Yes, ..unusable }
         })?;
+        if !reply.created {
+            if inner.channels.cluster.get().is_some_and(|own| *own != cluster) {
+                return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
+            }
+            if let Some(poll) = inner.start_poll() {
+                let confirmed = Box::pin(poll.confirm(&addr, cluster)).await;
+                confirmed.map_err(annulus_types::Error::not_ready)?;
+            }
+        }
         Ok((cluster, reply.created))
     }
 

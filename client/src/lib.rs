@@ -111,6 +111,8 @@
 #![deny(missing_docs)]
 
 mod admin;
+#[doc(hidden)]
+pub mod agreement;
 mod backup;
 mod cache;
 mod cached;

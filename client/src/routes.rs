@@ -127,6 +127,8 @@ pub(crate) struct RouteCache {
     stale: bool,
     requested_us: Option<u64>,
     pub(crate) balancer: Balancer,
+    /// Why the last first table was not adopted, if the endpoints have led to different clusters.
+    pub(crate) disagreement: Option<String>,
 }
 
 impl RouteCache {

@@ -11,13 +11,14 @@
 //! from a later era never create replicas ([`crate::control::replicas::creates_initial_replicas`]).
 //!
 //! A node that joins later looks up the cluster of the nodes in its join list, and persists that cluster id only after
-//! the manager admits it (see `discovery` and `heartbeat`).
+//! the manager admits it (see `discovery`, `choice` and `heartbeat`).
 //!
 //! Failure: the plan is persisted first and every step is idempotent. A coordinator that crashes resumes at its next
 //! start, and a second `init` returns the same cluster.
 
 pub(crate) mod access;
 pub(crate) mod adoption;
+pub(crate) mod choice;
 pub(crate) mod discovery;
 
 use std::collections::BTreeMap;

@@ -9,7 +9,7 @@
 //!
 //! # Joining
 //!
-//! A node with an empty data directory belongs to no cluster. If a node in its join list has one, it asks that cluster
+//! A node with an empty data directory belongs to no cluster. If its join list agrees on one, it asks that cluster
 //! for admission by sending a heartbeat without reports. It persists the cluster id and starts its Raft host *only
 //! after the manager admits it*, so until then it can still take part in an `annulus init`. A wiped node joins the same
 //! way, as a new incarnation of a known node id (N1). The manager admits it once the previous incarnation is down or
@@ -40,7 +40,8 @@ use tonic::transport::Channel;
 
 use self::cpu::CpuMeter;
 use self::slowness::{SlowDisk, SlowNode};
-use crate::bootstrap::discovery;
+use crate::bootstrap::choice::ClusterChooser;
+use crate::bootstrap::discovery::{self, JoinObstacle};
 use crate::control::policy::PolicyUpdater;
 use crate::control::replicas::Replicas;
 use crate::join::HostStarter;
@@ -136,6 +137,9 @@ pub(crate) struct HeartbeatSender {
     logged_reason: Option<String>,
     /// The number of consecutive rounds in which no node in the join list responded.
     join_failures: u32,
+    chooser: ClusterChooser,
+    /// The last logged reason why the join list is not trusted.
+    logged_doubt: Option<String>,
     disk: SlowDisk,
     speed: SlowNode,
     cpu: CpuMeter,
@@ -166,6 +170,8 @@ impl HeartbeatSender {
             connection: None,
             logged_reason: None,
             join_failures: 0,
+            chooser: ClusterChooser::default(),
+            logged_doubt: None,
             disk: SlowDisk::default(),
             speed: SlowNode::default(),
             cpu: CpuMeter::default(),
@@ -345,9 +351,18 @@ impl HeartbeatSender {
             self.starter.mark_cluster_known();
             self.readiness.startup.set_obstacle(reason);
         };
-        match discovery::find_cluster_to_join(&self.local, &self.view.book, on_wait).await {
+        let finding = discovery::find_cluster_to_join(
+            &self.local,
+            &self.view.book,
+            &mut self.chooser,
+            on_wait,
+        );
+        match Box::pin(finding).await {
             Ok(cluster) => {
                 self.join_failures = 0;
+                if self.logged_doubt.take().is_some() {
+                    self.readiness.startup.set_obstacle("");
+                }
                 if cluster.is_some() {
                     self.starter.mark_cluster_known();
                 } else if !self.view.serving.knows_cluster() {
@@ -357,7 +372,16 @@ impl HeartbeatSender {
                 }
                 cluster
             }
-            Err(reasons) => {
+            Err(JoinObstacle::Doubt(reason)) => {
+                self.join_failures = 0;
+                self.readiness.startup.set_obstacle(&reason);
+                if self.logged_doubt.as_ref() != Some(&reason) {
+                    tracing::warn!(reason, "waiting to join, because the join list is in doubt");
+                    self.logged_doubt = Some(reason);
+                }
+                None
+            }
+            Err(JoinObstacle::Silence(reasons)) => {
                 self.join_failures += 1;
                 self.readiness.startup.set_obstacle("no node in the join list responds");
                 if self.join_failures == JOIN_FAILURES_BEFORE_WARNING {

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use annulus_client::Client;
+use annulus_client::agreement::Survey;
 use annulus_client::lost_nodes::{Action, PROBE_TIMEOUT, RunningNodes, addresses_of};
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
@@ -28,6 +29,7 @@ use annulus_runtime::disk::read_input;
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use clap::Args;
+use futures_util::future::join_all;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Allows for the coordinator, which waits 2 s for unreachable nodes each time it discovers more nodes.
@@ -128,11 +130,16 @@ async fn plan(
     request: &v1::AdoptNodesRequest,
 ) -> Result<v1::AdoptNodesReply, Error> {
     debug_assert!(request.dry_run, "a plan changes nothing");
+    let builder = Client::builder().env(env.clone()).deadline(CONNECT_TIMEOUT);
+    let survey = Box::pin(Survey::take(builder.clone().endpoints(&request.endpoints))).await;
+    let survey = survey.map_err(|error| Error::refused(error.kind))?;
+    if let Some(disagreement) = survey.disagreement() {
+        return Err(Error::not_ready(disagreement));
+    }
     let planned = send(env, coordinator, request.clone(), REQUEST_TIMEOUT).await?;
     if planned.silent.is_empty() {
         return Ok(planned);
     }
-    let builder = Client::builder().env(env.clone()).deadline(CONNECT_TIMEOUT);
     let routes =
         async { builder.clone().endpoints(&request.endpoints).connect_lazily()?.routes().await };
     let nodes = match Box::pin(routes).await {
@@ -147,6 +154,7 @@ async fn plan(
     };
     let mut addresses = addresses_of(&nodes, &planned.silent);
     addresses.extend(request.endpoints.iter().cloned());
+    join_all(addresses.iter().map(|address| env.network.look_up(address))).await;
     let running =
         RunningNodes::probe(&builder, &planned.cluster_id, addresses, PROBE_TIMEOUT).await;
     running.check(Action::Adoption, &planned.silent)?;
@@ -170,6 +178,7 @@ async fn send(
     message: v1::AdoptNodesRequest,
     limit: Duration,
 ) -> Result<v1::AdoptNodesReply, Error> {
+    env.network.look_up(endpoint).await;
     let connecting = annulus_peers::channel(env, endpoint);
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
     if let Ok(Err(error)) = &connected

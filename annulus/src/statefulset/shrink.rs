@@ -134,8 +134,10 @@ async fn run(args: ShrinkArgs, goal: Goal) -> anyhow::Result<()> {
     let env = tls.apply(Env::real()?)?;
     let (mut answered, mut shown) = (Instant::now(), Vec::new());
     let (mut has_seen_work, mut progress) = (false, Progress::default());
+    // Every round connects anew, and must not drain the nodes of a cluster that has taken over an address.
+    let builder = Client::builder().endpoints(endpoints).env(env).same_cluster();
     loop {
-        let builder = Client::builder().endpoints(endpoints.iter().cloned()).env(env.clone());
+        let builder = builder.clone();
         let step = async { advance(&builder.connect().await?, &pods, goal, &mut progress).await };
         let pending = match step.await {
             Ok(pending) => {

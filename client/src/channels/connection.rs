@@ -285,7 +285,9 @@ impl Connection {
         let is_heard = async {
             // The round trip is unknown before the handshake, so the node may just be farther away than the others.
             let Some(own) = self.identified() else { return pending().await };
-            let witness = pool.witness(&self.addr, own.cluster).await;
+            let Some(witness) = pool.witness(&self.addr, own.cluster).await else {
+                return pending().await;
+            };
             own.node
                 .is_some_and(|node| witness.node == own.node || witness.live_peers.contains(&node))
         };

@@ -59,7 +59,7 @@ fn channels() -> (Arc<Pipes>, Arc<Channels>) {
         tasks: Tasks::new(),
         blocking: Blocking::Inline,
     };
-    let channels = Channels::new(&env, false, super::Bearer::default());
+    let channels = Channels::new(&env, false, super::Bearer::default(), Arc::default());
     (pipes, channels)
 }
 

@@ -41,12 +41,17 @@ impl Client {
         {
             let addr = redirect.take().unwrap_or_else(|| inner.source(turn));
             turn += 1;
-            let header = v1::RequestHeader::from(&inner.header());
-            let to = inner.cache.lock().any_node_at(&addr);
-            let limits = Limits::new(work, left).for_any_node();
-            let asked = inner
-                .channels
-                .call(to, 0, limits, |channel, limit| send(channel, header.clone(), limit));
+            let asked = async {
+                // Reads must also work without a routing table, and for users who may not fetch one.
+                if access != Access::Read {
+                    inner.ensure_cluster(left).await?;
+                }
+                let header = v1::RequestHeader::from(&inner.header());
+                let to = inner.cache.lock().any_node_at(&addr);
+                let limits = deadline.limits(work).for_any_node();
+                let send = |channel, limit| send(channel, header.clone(), limit);
+                inner.channels.call(to, 0, limits, send).await
+            };
             let failure = match asked.await {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,

@@ -1,13 +1,13 @@
 //! Configures and connects a [`Client`].
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use annulus_runtime::{Env, Network};
 use annulus_tls::ClientTls;
-use annulus_types::{ErrorKind, NodeId, limits};
+use annulus_types::{ClusterId, ErrorKind, NodeId, limits};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -32,6 +32,7 @@ impl Client {
             env: None,
             network: None,
             address_of: None,
+            cluster: None,
             exactly_once: true,
             is_forwarding: false,
             tls: None,
@@ -51,6 +52,8 @@ pub struct Builder {
     env: Option<Env>,
     network: Option<Arc<dyn Network>>,
     address_of: Option<fn(NodeId) -> String>,
+    /// The cluster of all clients from this builder and its clones, if they must have the same one.
+    cluster: Option<Arc<OnceLock<ClusterId>>>,
     exactly_once: bool,
     is_forwarding: bool,
     tls: Option<ClientTls>,
@@ -175,12 +178,24 @@ impl Builder {
         self
     }
 
+    /// Binds all clients from this builder and its clones to the cluster that the first of them finds. Not part of the
+    /// stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn same_cluster(mut self) -> Self {
+        self.cluster = Some(Arc::default());
+        self
+    }
+
     /// Connects and fetches the routing table from the first endpoint that has one. If the cluster is not initialized
     /// yet, or the user has no role, this still succeeds, and the first call fetches the table.
     ///
+    /// The other endpoints must not belong to another cluster. Silent ones delay this check by at most a second.
+    ///
     /// # Errors
-    /// Fails if an endpoint is not a valid `host:port`, or if none responds before the deadline. A TLS
-    /// handshake that fails at every endpoint is `BadRequest` for the field `tls`, with the cause.
+    /// Fails if an endpoint is not a valid `host:port`. It is `NotReady` if none responds before the deadline, or if
+    /// they lead to different clusters until then. A TLS handshake that fails at every endpoint is `BadRequest` for
+    /// the field `tls`, with the cause.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.connect_lazily()?;
         client.inner.first_contact().await?;
@@ -221,7 +236,12 @@ impl Builder {
         }
         let bearer = self.token.map(|source| Bearer::new(&env.clock, source)).transpose()?;
         let start = env.random.below(u64::from(u16::MAX));
-        let channels = Channels::new(&env, self.address_of.is_some(), bearer.unwrap_or_default());
+        let channels = Channels::new(
+            &env,
+            self.address_of.is_some(),
+            bearer.unwrap_or_default(),
+            self.cluster.unwrap_or_default(),
+        );
         channels.set_witnesses(endpoints.clone());
         let mut routes = RouteCache::new(endpoints)
             .with_addresses(self.address_of)

@@ -12,8 +12,9 @@ use futures_util::future::BoxFuture;
 
 use super::hedge::first_reply;
 use super::{Client, Inner};
-use crate::channels::{Channel, Deadline, Destination, Limits, ReplyFuture, timed};
-use crate::retry::{Backoff, Failure};
+use crate::agreement::Poll;
+use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
+use crate::retry::{Backoff, Failure, is_denial};
 use crate::routes::RouteCache;
 
 /// The time a node gets to return its routing table. It is short because the table is served from memory.
@@ -34,6 +35,18 @@ impl Client {
     #[must_use]
     pub fn known_leader(&self, token: Token) -> Option<NodeId> {
         self.inner.cache.lock().known_leader(token)
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.inner.cache.lock().endpoints().to_vec()
+    }
+
+    pub(crate) async fn first_contact(&self) -> Result<(), Error> {
+        self.inner.first_contact().await
+    }
+
+    pub(crate) fn last_disagreement(&self) -> Option<String> {
+        self.inner.cache.lock().disagreement.clone()
     }
 }
 
@@ -151,6 +164,33 @@ impl Inner {
         Ok(())
     }
 
+    /// Whether the endpoints have yet to agree on a cluster. A node's own client uses only verified addresses.
+    fn needs_agreement(&self) -> bool {
+        let cache = self.cache.lock();
+        self.channels.cluster.get().is_none()
+            && cache.endpoints().len() > 1
+            && !cache.is_forwarder()
+    }
+
+    pub(super) fn start_poll(&self) -> Option<Poll> {
+        if !self.needs_agreement() {
+            return None;
+        }
+        let endpoints = self.cache.lock().endpoints().to_vec();
+        Some(Poll::start(&self.channels, &endpoints, self.deadline))
+    }
+
+    /// Chooses the cluster before a call that needs no routes. A user without a role gets the call's own refusal.
+    pub(super) async fn ensure_cluster(&self, left: Duration) -> Result<(), Failure> {
+        if !self.needs_agreement() {
+            return Ok(());
+        }
+        match Box::pin(self.ensure_routes(left)).await {
+            Err(Failure::Reported(error)) if is_denial(&error) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Addresses for a call that any node can answer, best first.
     pub(super) fn sources(&self) -> Vec<String> {
         let (mut sources, cluster) = {
@@ -162,7 +202,8 @@ impl Inner {
         sources
     }
 
-    /// Fetches a table from the first node that has one and returns the merged routes.
+    /// Fetches a table from the first node that has one and returns the merged routes. The first table decides on the
+    /// client's cluster, so the other endpoints must agree with it.
     pub(super) fn refresh(
         &self,
         limit: Duration,
@@ -173,6 +214,7 @@ impl Inner {
         let now_us = self.now_us();
         cache.lock().start_refresh(now_us);
         let sources = self.sources();
+        let poll = self.start_poll();
         Box::pin(async move {
             let (deadline, header, channels, cache) = (&deadline, &header, &channels, &cache);
             let asked = first_reply(&sources, |addr| async move {
@@ -180,10 +222,21 @@ impl Inner {
                 let to = cache.lock().any_node_at(addr);
                 let send = |channel, limits| send_routes(channel, header.clone(), limits);
                 let table = channels.call(to, 0, limits, send).await?;
-                adopt(&mut cache.lock(), addr, table).map_err(Failure::Reported)
+                decode(channels, addr, table).map_err(Failure::Reported)
             });
             let (addr, table) = asked.await?;
+            if let Some(poll) = poll {
+                let confirming = Box::pin(poll.confirm(addr, table.cluster));
+                let confirmed =
+                    tokio::time::timeout(deadline.left().unwrap_or_default(), confirming);
+                let late = |_| Failure::Unreachable(format!("only {addr} has answered in time"));
+                if let Err(disagreement) = confirmed.await.map_err(late)? {
+                    cache.lock().disagreement = Some(disagreement.clone());
+                    return Err(Failure::Unreachable(disagreement));
+                }
+            }
             let mut cache = cache.lock();
+            let table = adopt(&mut cache, channels, table).map_err(Failure::Reported)?;
             cache.set_last_source(addr);
             channels.set_witnesses(cache.sources(now_us));
             Ok(table)
@@ -220,26 +273,36 @@ impl Inner {
     }
 }
 
-/// Adds a table from `addr` to the cache.
-fn adopt(
-    cache: &mut RouteCache,
-    addr: &str,
-    table: v1::RoutingTable,
-) -> Result<Arc<RoutingTable>, Error> {
+/// Decodes a table from `addr`, unless it belongs to another cluster than the client.
+fn decode(channels: &Channels, addr: &str, table: v1::RoutingTable) -> Result<RoutingTable, Error> {
     let table = RoutingTable::try_from(table).map_err(|problem| {
         Error::refused(ErrorKind::Internal {
             id: format!("invalid routing table from {addr}: {problem}"),
         })
     })?;
+    if channels.cluster.get().is_some_and(|own| *own != table.cluster) {
+        return Err(Error::refused(ErrorKind::WrongCluster { actual: table.cluster }));
+    }
+    Ok(table)
+}
+
+/// Adds a table to the cache. The first one binds the client to its cluster.
+fn adopt(
+    cache: &mut RouteCache,
+    channels: &Channels,
+    table: RoutingTable,
+) -> Result<Arc<RoutingTable>, Error> {
     let offered = table.cluster;
-    cache.adopt(table);
+    if offered.is_unset() || *channels.cluster.get_or_init(|| offered) == offered {
+        cache.adopt(table);
+    }
     match cache.table() {
         Some(held) if held.cluster == offered => Ok(Arc::clone(held)),
         _ => Err(Error::refused(ErrorKind::WrongCluster { actual: offered })),
     }
 }
 
-pub(super) fn send_routes(
+pub(crate) fn send_routes(
     channel: Channel,
     header: v1::RequestHeader,
     limit: Limits,

@@ -226,8 +226,8 @@ impl Inner {
     }
 
     pub(super) fn header(&self) -> Header {
-        let cache = self.cache.lock();
-        Header { cluster: cache.cluster(), table_version: cache.version(), ..Header::default() }
+        let cluster = self.channels.cluster.get().copied();
+        Header { cluster, table_version: self.cache.lock().version(), ..Header::default() }
     }
 
     /// The header for a request to `target`. Nodes forward a request only if its table version is 0.

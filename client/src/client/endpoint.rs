@@ -50,8 +50,6 @@ impl Client {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
-        let cluster = inner.cache.lock().cluster();
-        let header = Header { cluster, ..header };
         let mut retry = Retry::new(Access::Read, false);
         inner.retry_budget.deposit();
         while let Some(left) = deadline.left() {
@@ -59,11 +57,15 @@ impl Client {
             // A large range needs more time than one read, so each attempt gets more than the last.
             let factor = (retry.attempts() + 1).saturating_pow(2);
             let work = Access::Read.attempt_limit(left).saturating_mul(factor);
-            let limits = deadline.limits(work).for_any_node();
-            let header = wire_header(header.clone(), observation);
-            let send = |channel, limits| send(channel, header.clone(), limits);
-            let failure = match channels.call(Destination::unchecked(&addr), 0, limits, send).await
-            {
+            let attempt = async {
+                inner.ensure_cluster(left).await?;
+                let limits = deadline.limits(work).for_any_node();
+                let header = Header { cluster: inner.header().cluster, ..header.clone() };
+                let header = wire_header(header, observation);
+                let send = |channel, limits| send(channel, header.clone(), limits);
+                channels.call(Destination::unchecked(&addr), 0, limits, send).await
+            };
+            let failure = match attempt.await {
                 Ok(reply) => return Ok((reply, addr)),
                 Err(failure) if failure.is_unimplemented() => {
                     return Err(Error::refused(ErrorKind::Unimplemented));

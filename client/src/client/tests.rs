@@ -6,6 +6,7 @@ use self::cluster::{Cluster, addr, started, table};
 use self::fake::{Action, not_leader};
 use super::*;
 
+mod agreement;
 mod cluster;
 mod exactly_once;
 mod explain;

@@ -9,11 +9,12 @@ use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::routes_client::RoutesClient;
-use annulus_runtime::Env;
+use annulus_runtime::{Env, names};
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, NodeInfo, RoutingTable};
 use tonic::transport::Channel;
 
+use super::choice::{Choice, ClusterChooser};
 use crate::local::Local;
 use crate::lost_nodes;
 use crate::view::ClusterView;
@@ -28,7 +29,7 @@ pub(super) async fn peer(env: &Env, addr: &str) -> Result<PeerClient<Channel>, E
             return Ok(PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES));
         }
         Ok(Err(error)) => anyhow::Error::new(error).root_cause().to_string(),
-        Err(_) => "timed out".to_owned(),
+        Err(_) => format!("timed out{}", names::timeout_cause(addr)),
     };
     Err(Error::not_ready(format!("cannot connect to a node at {addr}: {cause}")))
 }
@@ -58,19 +59,31 @@ async fn describe(env: &Env, addr: &str) -> Result<v1::DescribeReply, Error> {
     })
 }
 
-/// Describes the other nodes in the join list. The error names every node that does not answer, with the reason.
-pub(super) async fn describe_others(local: &Local) -> Result<Vec<v1::DescribeReply>, Error> {
+/// Asks every other address in the join list, and waits for all of them, however slow their lookups are.
+async fn describe_join_list(local: &Local) -> Vec<(&str, Result<v1::DescribeReply, Error>)> {
     let others = local.options.join.iter().filter(|addr| **addr != local.info.peer_addr);
-    let requests = others.map(|addr| async move { (addr, describe(&local.env, addr).await) });
+    let requests = others.map(|addr| async move {
+        local.env.network.look_up(addr).await;
+        (addr.as_str(), describe(&local.env, addr).await)
+    });
+    futures_util::future::join_all(requests).await
+}
+
+/// Describes the other nodes in the join list. The error names every node that does not answer or already has a
+/// cluster, with the reason.
+pub(super) async fn describe_others(local: &Local) -> Result<Vec<v1::DescribeReply>, Error> {
     let (mut replies, mut reasons) = (Vec::new(), Vec::new());
-    for (addr, response) in futures_util::future::join_all(requests).await {
+    for (addr, response) in describe_join_list(local).await {
         match response {
             Ok(reply) => {
-                let actual = cluster_of(&reply.cluster_id)?;
-                if !actual.is_unset() {
-                    return Err(Error::refused(ErrorKind::WrongCluster { actual }));
+                let cluster = cluster_of(&reply.cluster_id)?;
+                if cluster.is_unset() {
+                    replies.push(reply);
+                } else {
+                    // Either this node is about to join that cluster, or a DNS record is about to be corrected.
+                    reasons
+                        .push(format!("{addr} in the join list is already in cluster {cluster}"));
                 }
-                replies.push(reply);
             }
             Err(error @ Error { kind: ErrorKind::BadRequest { .. }, .. }) => return Err(error),
             Err(Error { kind: ErrorKind::NotReady { reason }, .. }) if reason.contains(addr) => {
@@ -84,35 +97,52 @@ pub(super) async fn describe_others(local: &Local) -> Result<Vec<v1::DescribeRep
     if reasons.is_empty() { Ok(replies) } else { Err(Error::not_ready(reasons.join("; "))) }
 }
 
-/// Finds a cluster to join: the first one that a node in the join list belongs to. Adds that cluster's nodes to the
-/// address book, but persists nothing. Returns `None` if there is no such cluster, or if this node already has one.
-/// Waits while another node with this node's id is serving in that cluster, and calls `on_wait` with the reason.
-///
-/// # Errors
-/// If no node in the list responds, returns the error for each address.
+/// Why the join list does not tell whether there is a cluster to join.
+pub(crate) enum JoinObstacle {
+    /// No node responds. Holds the error for each address.
+    Silence(String),
+    /// The answers may come from the wrong cluster. Holds the explanation.
+    Doubt(String),
+}
+
+/// Finds the cluster that the nodes in the join list agree on. Adds that cluster's nodes to the address book, but
+/// persists nothing. Returns `None` if there is no such cluster, or if this node already has one. Waits while another
+/// node with this node's id is serving in that cluster, and calls `on_wait` with the reason.
 pub(crate) async fn find_cluster_to_join(
     local: &Local,
     book: &AddressBook,
+    chooser: &mut ClusterChooser,
     on_wait: impl Fn(&str),
-) -> Result<Option<ClusterId>, String> {
-    if !local.data_dir.lock().identity().cluster.is_unset() {
+) -> Result<Option<ClusterId>, JoinObstacle> {
+    let identity = local.data_dir.lock().identity();
+    if !identity.cluster.is_unset() {
         return Ok(None);
     }
-    let others = local.options.join.iter().filter(|addr| **addr != local.info.peer_addr);
-    let requests = others.map(|addr| describe(&local.env, addr));
-    let responses = futures_util::future::join_all(requests).await;
-    let (reply, failures): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
-    let reply: Vec<v1::DescribeReply> = reply.into_iter().flatten().collect();
-    if reply.is_empty() && !failures.is_empty() {
-        let reasons = failures.into_iter().filter_map(Result::err).map(|error| match error.kind {
-            ErrorKind::NotReady { reason } => reason,
-            _ => error.to_string(),
-        });
-        return Err(reasons.collect::<Vec<_>>().join("; "));
+    let responses = tokio::select! {
+        biased;
+        _ = local.env.tasks.stop_requested() => return Ok(None),
+        responses = describe_join_list(local) => responses,
+    };
+    let (mut replies, mut reasons) = (Vec::new(), Vec::new());
+    for (addr, response) in responses {
+        match response {
+            Ok(reply) => replies.push((addr, reply)),
+            Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => reasons.push(reason),
+            Err(error) => reasons.push(error.to_string()),
+        }
     }
-    let mut clusters = reply.iter().filter_map(|reply| cluster_of(&reply.cluster_id).ok());
-    let Some(cluster) = clusters.find(|cluster| !cluster.is_unset()) else { return Ok(None) };
-    let members = reply.into_iter().filter(|reply| reply.cluster_id.as_ref() == cluster.0);
+    if replies.is_empty() && !reasons.is_empty() {
+        return Err(JoinObstacle::Silence(reasons.join("; ")));
+    }
+    // The list may have this node under another name.
+    replies.retain(|(_, reply)| reply.incarnation != identity.incarnation);
+    let cluster = match chooser.choose(&replies, reasons.len(), local.env.clock.monotonic_us()) {
+        Choice::Join(cluster) => cluster,
+        Choice::NoCluster => return Ok(None),
+        Choice::Wait(reason) => return Err(JoinObstacle::Doubt(reason)),
+    };
+    let reply = replies.into_iter().map(|(_, reply)| reply);
+    let members = reply.filter(|reply| reply.cluster_id.as_ref() == cluster.0);
     let members: Vec<(NodeInfo, u64)> =
         members.filter_map(|reply| Some((reply.info?.into(), reply.features))).collect();
     // Skip a member with this node's id: it is either an old data directory of this node or a misconfiguration.
@@ -121,7 +151,8 @@ pub(crate) async fn find_cluster_to_join(
     }
     // Fetch the routing table, because the manager's leader may not be in the join list.
     for (info, features) in &members {
-        if let Some(table) = table_at(&local.env, forwarding::address(info, *features)).await {
+        let table = table_at(&local.env, forwarding::address(info, *features)).await;
+        if let Some(table) = table.filter(|table| table.cluster == cluster) {
             book.record_from_table(&table.nodes);
             tokio::select! {
                 biased;
@@ -135,6 +166,7 @@ pub(crate) async fn find_cluster_to_join(
 }
 
 async fn table_at(env: &Env, addr: &str) -> Option<RoutingTable> {
+    env.network.look_up(addr).await;
     let connecting = annulus_peers::channel(env, addr);
     let channel = tokio::time::timeout(CALL_TIMEOUT, connecting).await.ok()?.ok()?;
     let mut client = RoutesClient::new(channel).max_decoding_message_size(DECODE_BYTES);

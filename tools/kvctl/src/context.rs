@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use annulus_client::agreement::connect_when_agreed;
 use annulus_client::{Builder, Client, Error, ErrorKind, Explainer};
 use annulus_runtime::Clock;
 use annulus_text::encoding::Encoding;
@@ -96,10 +97,20 @@ impl Context {
 
     async fn connect_with(&self, deadline: Duration) -> Result<Client, Error> {
         let builder = self.builder().await?.endpoints(self.endpoints.clone()).deadline(deadline);
-        let client = builder.connect().await.map_err(nothing_applied)?;
+        Ok(self.keep(builder.connect().await.map_err(nothing_applied)?))
+    }
+
+    /// Connects for a command that runs until it is stopped. It waits while the endpoints lead to different clusters.
+    pub async fn connect_for_service(&self) -> Result<Client, Error> {
+        let builder = self.builder().await?.endpoints(self.endpoints.clone()).deadline(self.limit);
+        let connected = connect_when_agreed(builder, report_wait).await;
+        Ok(self.keep(connected.map_err(nothing_applied)?))
+    }
+
+    fn keep(&self, client: Client) -> Client {
         // A command connects once.
         let _ = self.client.set(client.clone());
-        Ok(self.explainer.iter().fold(client, |client, explainer| client.explained(explainer)))
+        self.explainer.iter().fold(client, |client, explainer| client.explained(explainer))
     }
 
     /// Connects to other nodes than the given endpoints, only to read their status.
@@ -110,7 +121,7 @@ impl Context {
     /// A builder with the command's credentials.
     pub async fn builder(&self) -> Result<Builder, Error> {
         self.builder
-            .get_or_try_init(|| self.credentials.configure(Client::builder()))
+            .get_or_try_init(|| self.credentials.configure(Client::builder().same_cluster()))
             .await
             .cloned()
     }
@@ -188,6 +199,10 @@ impl Context {
             })
         }
     }
+}
+
+pub fn report_wait(reason: &str) {
+    notice(&format!("waiting: {reason}"));
 }
 
 fn budget(limit: Duration, passed: Duration) -> Duration {

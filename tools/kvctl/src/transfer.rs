@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use annulus_client::Error;
+use annulus_client::{Client, Error};
 use annulus_text::units::{counted, human_bytes};
 use annulus_transfer::backup::{self, BackupId, Contents, Dest, Summary};
 use annulus_transfer::{Connection, CopyError};
@@ -15,9 +15,18 @@ use crate::output::{Answer, Format};
 use crate::progress::observer;
 
 pub async fn connect(context: &Context) -> Result<Connection, Error> {
-    let mut connection = Connection::new(context.connect_for_bulk().await?, context.limit);
+    Ok(connection_of(context, context.connect_for_bulk().await?))
+}
+
+/// See [`Context::connect_for_service`].
+pub async fn connect_to_follow(context: &Context) -> Result<Connection, Error> {
+    Ok(connection_of(context, context.connect_for_service().await?))
+}
+
+fn connection_of(context: &Context, client: Client) -> Connection {
+    let mut connection = Connection::new(client, context.limit);
     connection.uses_tls = context.uses_tls();
-    Ok(connection)
+    connection
 }
 
 #[derive(Debug, Args)]

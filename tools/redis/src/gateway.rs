@@ -46,7 +46,9 @@ impl Gateway {
         endpoints: Vec<String>,
         tls: Option<ClientTls>,
     ) -> Result<Self, Error> {
-        let (plain, has_tls) = (Client::builder().endpoints(endpoints), tls.is_some());
+        // The client of a later login must not follow an endpoint to another cluster.
+        let plain = Client::builder().endpoints(endpoints).same_cluster();
+        let has_tls = tls.is_some();
         let builder = tls.into_iter().fold(plain, Builder::tls);
         let client = builder.clone().connect_lazily()?;
         let scripts = Scripts::new(env.clone())

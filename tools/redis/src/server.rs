@@ -164,7 +164,7 @@ fn report(result: Result<(), annulus_client::Error>, last: Option<&str>) -> Opti
     let problem = result.err().map(|error| error.to_string());
     match problem.as_deref() {
         same if same == last => {}
-        Some(error) => tracing::warn!(error, "no node responds at --endpoints"),
+        Some(error) => tracing::warn!(error, "no usable node responds at --endpoints"),
         None => tracing::info!("a node responds"),
     }
     problem

@@ -23,7 +23,11 @@ use super::shard::Shard;
 
 /// A fake network. Addresses that are not in the map refuse connections.
 #[derive(Debug, Default)]
-struct FakeNetwork(Mutex<BTreeMap<String, mpsc::Sender<DuplexStream>>>);
+struct FakeNetwork(
+    Mutex<BTreeMap<String, mpsc::Sender<DuplexStream>>>,
+    /// How long it takes to connect to an address.
+    Mutex<BTreeMap<String, Duration>>,
+);
 
 impl Network for FakeNetwork {
     fn listen(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>> {
@@ -32,6 +36,10 @@ impl Network for FakeNetwork {
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
+            let delay = self.1.lock().get(addr).copied();
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
             let node = self.0.lock().get(addr).cloned().ok_or_else(refused)?;
             let (near, far) = tokio::io::duplex(64 * 1024);
@@ -158,6 +166,16 @@ impl Cluster {
         let (listener, backlog) = mpsc::channel(128);
         self.network.0.lock().insert(addr(id), listener);
         backlog
+    }
+
+    /// Makes new connections to node `id` reach that node of the `other` cluster, until [`Self::accept_at`].
+    pub(super) fn redirect(&self, id: u32, other: &Self) -> Refused {
+        let stranger = other.network.0.lock()[&addr(id)].clone();
+        Refused(self.network.0.lock().insert(addr(id), stranger))
+    }
+
+    pub(super) fn delay_connections(&self, id: u32, delay: Duration) {
+        self.network.1.lock().insert(addr(id), delay);
     }
 
     /// Makes node `id` accept connections again.

@@ -185,6 +185,19 @@ impl Node {
         }
     }
 
+    fn cluster(&self) -> annulus_types::ClusterId {
+        self.state.lock().table.as_ref().map_or(CLUSTER, |table| table.cluster)
+    }
+
+    /// Refuses a request that names another cluster.
+    fn check_cluster(&self, header: Option<&v1::RequestHeader>) -> Result<(), Status> {
+        let actual = self.cluster();
+        if header.is_some_and(|it| !it.cluster_id.is_empty() && *it.cluster_id != actual.0) {
+            return Err(status_of(&NodeError::refused(ErrorKind::WrongCluster { actual })));
+        }
+        Ok(())
+    }
+
     /// Parses the header of a read.
     fn view(&self, header: Option<&v1::RequestHeader>) -> Result<View, NodeError> {
         let header = header_of(header)?;
@@ -478,7 +491,11 @@ impl Kv for Node {
         get_key_lease(GetKeyLeaseRequest) -> GetKeyLeaseReply,
     }
 
-    async fn open_writer(&self, _: Request<v1::OpenWriterRequest>) -> Answer<v1::OpenWriterReply> {
+    async fn open_writer(
+        &self,
+        request: Request<v1::OpenWriterRequest>,
+    ) -> Answer<v1::OpenWriterReply> {
+        self.check_cluster(request.get_ref().header.as_ref())?;
         let writer = self.serve_writer_call(|shard| Ok(shard.open_writer())).await?;
         let receipt = self.receipt(Mode::Write, writer);
         Ok(Response::new(v1::OpenWriterReply { receipt, writer }))
@@ -512,8 +529,9 @@ impl Kv for Node {
 impl Routes for Node {
     async fn get(&self, request: Request<v1::GetRoutesRequest>) -> Answer<v1::RoutingTable> {
         self.wait_while_frozen().await;
+        self.check_cluster(request.get_ref().header.as_ref())?;
         if request.metadata().contains_key(annulus_proto::metadata::PROBE) {
-            let cluster_id = annulus_proto::convert::cluster_bytes(CLUSTER);
+            let cluster_id = annulus_proto::convert::cluster_bytes(self.cluster());
             return Ok(Response::new(v1::RoutingTable { cluster_id, ..Default::default() }));
         }
         let mut state = self.state.lock();

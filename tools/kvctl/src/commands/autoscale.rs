@@ -120,7 +120,7 @@ async fn scale(
     log: &Log,
     metrics: &Metrics,
 ) -> Result<Answer, Error> {
-    let client = context.connect_for_bulk().await?;
+    let client = context.connect_for_service().await?;
     let new_driver = || Driver::new(context, &client, policy, log, metrics, args.by_ordinal);
     let mut stop = pin!(stop_signal());
     let Some(command) = &args.exec else {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use annulus_client::agreement::connect_when_agreed;
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_runtime::{Clock, Env};
 use annulus_transfer::mirror::{Failure, KeyCounts, Mirror, RESET_ADVICE, Side, Status};
@@ -15,7 +16,7 @@ use tokio::sync::watch::{Receiver, Sender};
 use tokio::time::timeout;
 
 use crate::consent::{self, Consent};
-use crate::context::Context;
+use crate::context::{Context, report_wait};
 use crate::credentials::Credentials;
 use crate::errors;
 use crate::metrics::{Server, page, seconds};
@@ -76,7 +77,11 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let prefix = context.encoding.decode("prefix", args.prefix.as_deref().unwrap_or_default())?;
     let env = Env::real().map_err(setup_failed)?;
     let server = Server::listen(&env, args.http_listen).await?;
-    let source = context.connect_for_bulk().await?;
+    let source = if args.reset {
+        context.connect_for_bulk().await?
+    } else {
+        context.connect_for_service().await?
+    };
     let target = match connect_to_target(context, args).await {
         Ok(target) => target,
         Err(error) => return Ok(failed(context, args, Side::Target, error)),
@@ -151,7 +156,11 @@ async fn connect_to_target(context: &Context, args: &Args) -> Result<Client, Err
     (credentials.ca, credentials.token_file) = (args.to_ca.clone(), args.to_token_file.clone());
     (credentials.cert, credentials.key) = (args.to_cert.clone(), args.to_key.clone());
     let builder = Client::builder().endpoints(args.to.clone()).deadline(context.limit);
-    Box::pin(credentials.configure(builder).await?.connect()).await
+    let builder = credentials.configure(builder).await?;
+    if args.reset {
+        return Box::pin(builder.connect()).await;
+    }
+    Box::pin(connect_when_agreed(builder, report_wait)).await
 }
 
 fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {

@@ -15,7 +15,7 @@ use crate::metrics::{Server, page, seconds};
 use crate::output::Answer;
 use crate::signals::{set_hurried, setup_failed, stop_signal};
 use crate::status_lines::{Line, bound_ms, bound_text, report};
-use crate::transfer::{Location, connect};
+use crate::transfer::{Location, connect_to_follow};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(10_000);
 /// A signal that is repeated this soon is ignored, because wrappers pass on signals that the process gets anyway.
@@ -45,7 +45,7 @@ pub async fn run(
     let env = Env::real().map_err(setup_failed)?;
     let server = Server::listen(&env, args.http_listen).await?;
     let dest = location.create(context).await?;
-    let connection = connect(context).await?;
+    let connection = connect_to_follow(context).await?;
     let logger = Logger::new(&connection, &dest, packing, interval)?;
     let (status, clock) = (logger.status(), &env.clock);
     let summary = |it: &LoggerStatus| (it.state(), it.gaps, it.backups, it.problem());

@@ -20,7 +20,7 @@ use crate::metrics::{Server, page, seconds};
 use crate::output::{Answer, Format, notice};
 use crate::signals::{Signals, set_hurried, setup_failed};
 use crate::status_lines::{Line, report};
-use crate::transfer::{Selection, connect};
+use crate::transfer::{Selection, connect_to_follow};
 
 pub async fn run(
     context: &Context,
@@ -31,7 +31,7 @@ pub async fn run(
     let server = Server::listen(&env, http_listen).await?;
     let identities = Identities::load(&selection.identity).await?;
     let dest = selection.location.open(context).await?;
-    let connection = connect(context).await?;
+    let connection = connect_to_follow(context).await?;
     let follower =
         Follower::new(&connection, &dest, &identities, selection.id.as_deref(), env.random.u64());
     let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM])?;

@@ -1,0 +1,109 @@
+//! Endpoints that lead to different clusters.
+
+use tokio::time::{Instant, sleep};
+
+use super::cluster::CLUSTER;
+use super::*;
+use crate::agreement::connect_when_agreed;
+
+const OTHER: ClusterId = ClusterId([2; 16]);
+
+/// Two clusters, each led by its node 2. Clients use the network of the first.
+fn two_clusters() -> (Cluster, Cluster) {
+    let other = RoutingTable { cluster: OTHER, ..table(1, Some(2)) };
+    (Cluster::start(Some(table(1, Some(2)))), Cluster::start(Some(other)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoints_of_two_clusters_are_refused_in_any_order() {
+    for stale in 1..=3 {
+        let (own, other) = two_clusters();
+        own.redirect(stale, &other);
+        let error = own.builder().connect().await.unwrap_err();
+        assert!(error.is_retryable(), "{error:?}");
+        for id in 1..=3 {
+            let cluster = if id == stale { OTHER } else { CLUSTER };
+            let claim = format!("{} is in cluster {cluster}", addr(id));
+            assert!(error.to_string().contains(&claim), "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_answer_of_another_cluster_waits_for_slow_lookups() {
+    let (own, other) = two_clusters();
+    own.redirect(1, &other);
+    own.delay_connections(2, Duration::from_millis(700));
+    own.delay_connections(3, Duration::from_millis(700));
+    let error = own.builder().connect().await.unwrap_err();
+    assert!(error.to_string().contains("different clusters"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_endpoints_delay_a_client_only_briefly() {
+    let cluster = Cluster::start(Some(table(1, Some(2))));
+    let connect_ms = async || {
+        let start = Instant::now();
+        cluster.client().await;
+        start.elapsed().as_millis()
+    };
+    let _paused = cluster.pause_at(3);
+    assert_eq!(connect_ms().await, 250, "two answers");
+    let _paused = cluster.pause_at(2);
+    assert_eq!(connect_ms().await, 1_000, "one answer");
+    cluster.refuse_at(2);
+    cluster.refuse_at(3);
+    assert_eq!(connect_ms().await, 0, "closed ports");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_programs_attach_once_the_record_is_corrected() {
+    let (own, other) = two_clusters();
+    let original = own.redirect(1, &other);
+    let lazy = own.builder().connect_lazily().unwrap();
+    assert!(lazy.put("k", "v").await.is_err());
+
+    let reasons = Mutex::new(Vec::new());
+    let on_wait = |reason: &str| reasons.lock().push(reason.to_owned());
+    let (connected, ()) = tokio::join!(connect_when_agreed(own.builder(), on_wait), async {
+        sleep(Duration::from_secs(60)).await;
+        own.accept_at(1, original);
+    });
+    assert_eq!(connected.unwrap().routes().await.unwrap().cluster, CLUSTER);
+    assert_eq!(reasons.lock().len(), 1, "{reasons:?}");
+    lazy.put("k", "v").await.unwrap();
+    assert_eq!(other.received(), [0, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_client_leaves_an_endpoint_that_another_cluster_took_over() {
+    let (own, other) = two_clusters();
+    let client = own.builder().forwarding().connect().await.unwrap();
+    let original = own.redirect(1, &other);
+    client.channels().discard(&addr(1));
+    assert_eq!(client.put("k", "v").await.unwrap().receipt.node, NodeId(2));
+    assert_eq!(other.received(), [0, 0, 0]);
+
+    // The client does not keep its connection to the other cluster.
+    own.accept_at(1, original);
+    for id in [2, 3] {
+        own.refuse_at(id);
+        client.channels().discard(&addr(id));
+    }
+    assert_eq!(client.put("k", "v").await.unwrap().receipt.node, NodeId(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_clients_of_a_program_stay_with_its_cluster() {
+    let (own, other) = two_clusters();
+    let builder = own.builder().same_cluster();
+    builder.clone().connect().await.unwrap();
+    own.redirect(1, &other);
+    let second = builder.clone().connect().await.unwrap();
+    assert_eq!(second.routes().await.unwrap().cluster, CLUSTER);
+
+    own.redirect(2, &other);
+    own.redirect(3, &other);
+    let error = builder.connect().await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::WrongCluster { actual: OTHER });
+}
