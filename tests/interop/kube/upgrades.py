@@ -9,7 +9,7 @@ from pathlib import Path
 from support import ROOT
 
 from kube import release
-from kube.cluster import volume_of
+from kube.cluster import pod_logs, volume_of
 from kube.commands import HELM, KUBECTL, expect, expect_text, get, run, wait_until
 from kube.images import import_annulus_image
 from kube.load import under_load
@@ -95,7 +95,7 @@ def check_refusal() -> None:
 def check_override() -> None:
     volume = detach_volume(0)
     [override] = re.findall(r"--set (\S+)", release.try_upgrade("podAnnotations.change=forced").stderr)
-    release.upgrade(f"podAnnotations.change=forced,{override}", ("--no-hooks",))
+    release.upgrade(f"podAnnotations.change=forced,{override}", NO_WAIT)
     wait_for_new_pod(2, "forced")
     attach_volume(volume)
     release.wait_for_rollout()
@@ -126,7 +126,9 @@ def check_stalled_update() -> None:
     working = release.revision()
     others = release.processes(0, 1)
     with under_load("stalled updates"):
-        release.upgrade("settings.log-format=xml,podAnnotations.change=broken", NO_WAIT)
+        error = release.try_upgrade("image.tag=missing", ("--timeout=10s",)).stderr
+        expect_text("a missing image already fails the first hook", "pre-upgrade hooks failed", error)
+        release.upgrade("image.tag=new,settings.log-format=xml,podAnnotations.change=broken", NO_WAIT)
         wait_until("the pod rejects its settings", lambda: "log-format" in release.log("2"))
         release.roll_back(to=working)
         expect("a rollback replaces only the broken pod", others, release.processes(0, 1))
@@ -180,11 +182,16 @@ def check_repair(options: argparse.Namespace) -> None:
     cores = int(get("node/machine")["status"]["allocatable"]["cpu"])
     release.install(f"replicas=5,resources.requests.cpu={cores * 280}m")
     wait_until("the machine is full", lambda: (count_pods("Running"), count_pods("Pending")) == (3, 2))
+    init = max(release.pods("init"), key=lambda pod: pod["metadata"]["creationTimestamp"])
+    wait_until("the init job has given up once", lambda: "annulus init: " in pod_logs(init["metadata"]["name"]))
     repair("too many replicas", "replicas=3")
     release.uninstall()
 
     release.install("settings.log-format=xml", chart=release.with_early_values())
     wait_until("a node rejects its settings", lambda: "log-format" in release.log("0"))
+    notes = release.upgrade("service.annotations.team=db", NO_WAIT)
+    expect("an upgrade that does not change the pods keeps them", False, RECREATED in notes)
+    expect_text("its hooks pass without a cluster", "skipped", release.log("drain"))
     repair("a wrong setting", "settings.log-format=text,serviceAccount.create=true")
     check_outage()
 
