@@ -50,6 +50,27 @@ def test_a_fast_answer_of_another_cluster_waits_for_a_slow_endpoint(proxy: Proxy
         annulus.connect([foreign, proxy.endpoint], timeout=2)
 
 
+def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:
+    class Refusal(grpc.RpcError):
+        def code(self) -> grpc.StatusCode:
+            return grpc.StatusCode.UNAUTHENTICATED
+
+        def details(self) -> str:
+            return "unknown user"
+
+        def trailing_metadata(self) -> tuple[()]:
+            return ()
+
+    def refuse(forward: Forward) -> bytes:
+        raise Refusal
+
+    proxy.rules["Get"] = refuse
+    with pytest.raises(annulus.Unavailable, match=f"{proxy.endpoint} refuses the credentials"):
+        annulus.connect([cluster.endpoints[0], proxy.endpoint], timeout=2)
+    with annulus.connect([*cluster.endpoints[:2], proxy.endpoint]) as client:
+        assert client.get("refused") is None
+
+
 def test_a_client_connects_once_the_record_is_corrected(cluster: Cluster, foreign: str) -> None:
     with proxy_to(foreign) as stale, grpc.insecure_channel(cluster.endpoints[0]) as corrected:
         first_peers: list[str] = []

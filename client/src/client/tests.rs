@@ -71,6 +71,7 @@ async fn read_fails_over_from_a_hung_node() {
 async fn node_that_refuses_connections_is_skipped() {
     let (cluster, client) = started().await;
     cluster.refuse_at(2);
+    client.channels().discard(&addr(2));
     let written = client.put("k", "v").await.unwrap();
     assert_eq!((written.attempts, written.receipt.node), (2, NodeId(3)));
 }

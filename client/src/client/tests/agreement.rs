@@ -40,6 +40,16 @@ async fn fast_answer_of_another_cluster_waits_for_slow_lookups() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn refused_credentials_contradict_one_answer_but_not_two() {
+    let cluster = Cluster::start(Some(table(1, Some(2))));
+    cluster.node(3).state.lock().refuses_credentials = true;
+    cluster.client().await;
+    cluster.node(2).state.lock().refuses_credentials = true;
+    let error = cluster.builder().connect().await.unwrap_err();
+    assert!(error.to_string().contains("node2:7400 refuses the credentials"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn dead_endpoints_delay_a_client_only_briefly() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let connect_ms = async || {

@@ -65,6 +65,8 @@ pub(super) struct NodeState {
     pub(super) table_fetches: usize,
     /// Whether the node refuses to send its table, as a member does while it starts.
     pub(super) is_starting: bool,
+    /// Whether the node answers requests for routes with `Unauthenticated`.
+    pub(super) refuses_credentials: bool,
     /// The term reported in receipts.
     pub(super) term: u64,
     /// The node's stale copy of the shard, if it is partitioned from the others.
@@ -529,6 +531,9 @@ impl Kv for Node {
 impl Routes for Node {
     async fn get(&self, request: Request<v1::GetRoutesRequest>) -> Answer<v1::RoutingTable> {
         self.wait_while_frozen().await;
+        if self.state.lock().refuses_credentials {
+            return Err(status_of(&NodeError::refused(ErrorKind::Unauthenticated)));
+        }
         self.check_cluster(request.get_ref().header.as_ref())?;
         if request.metadata().contains_key(annulus_proto::metadata::PROBE) {
             let cluster_id = annulus_proto::convert::cluster_bytes(self.cluster());

@@ -64,6 +64,7 @@ async fn client_does_not_switch_to_forwarding_when_one_node_is_down() {
     let client = cluster.builder().endpoints(endpoints).connect().await.unwrap();
     client.put("k", "v").await.unwrap();
     drop(cluster.refuse_at(2));
+    client.channels().discard(&addr(2));
     let mut attempts = 0;
     for _ in 0..3 {
         attempts += client.get("k").consistency(Consistency::Any).await.unwrap().attempts;

@@ -222,6 +222,7 @@ async fn multi_get_error_names_the_failed_key() {
 async fn multi_get_counts_a_refused_connection_as_an_attempt() {
     let (cluster, client) = started().await;
     cluster.refuse_at(2);
+    client.channels().discard(&addr(2));
     cluster.script(3, [not_leader(Some(1))]);
     let found = client.multi_get(["k"]).await.unwrap();
     assert_eq!((found[0].receipt.node, found[0].attempts), (NodeId(1), 3));
