@@ -93,7 +93,11 @@ def call_while_rolling(cluster: RollingCluster, calls: Mapping[str, Call]) -> di
 
     def repeat(name: str) -> None:
         while not is_done.wait(0.02):
-            results[name][calls[name]()] += 1
+            started = time.monotonic()
+            result = calls[name]()
+            if result != "ok":
+                result += f" (after {time.monotonic() - started:.1f} s)"
+            results[name][result] += 1
 
     def wait_for_successes() -> None:
         before = {name: results[name]["ok"] for name in calls}
