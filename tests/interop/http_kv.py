@@ -366,7 +366,7 @@ def check_nginx(cluster: WebCluster) -> None:
         serve("nginx", command, lambda: fetch(port, "v1/kv?prefix=") is not None, cleanup, TIMEOUT_S)
 
         def count(key: str, has_ids: bool) -> int:
-            succeed(port, "PUT", key, b"0")
+            succeed(cluster.port + 2, "PUT", key, b"0")
             for _ in range(10):
                 for _ in range(3):
                     found, value = call(cluster.port + 2, "GET", key)
@@ -380,7 +380,7 @@ def check_nginx(cluster: WebCluster) -> None:
         assert with_ids == 10 < without, (with_ids, without, lost)
         print(f"ok: with {len(lost)} lost replies, 10 increments count {with_ids} with ids and {without} without")
 
-        succeed(port, "PUT", "/v1/kv/a//%25", bytes(MIB))
+        assert call(port, "PUT", "/v1/kv/a//%25", bytes(MIB), {"Idempotency-Key": "largest"})[0].status == 200
         assert succeed(cluster.port + 2, "GET", "/v1/kv?key=a//%25") == succeed(port, "GET", "/v1/kv/a//%25")
         # A session names only the shards that have been written.
         with ThreadPoolExecutor(8) as pool:

@@ -10,7 +10,7 @@ from support import ROOT
 
 from kube import release
 from kube.cluster import pod_logs, volume_of
-from kube.commands import HELM, KUBECTL, expect, expect_text, get, run, wait_until
+from kube.commands import HELM, KUBECTL, create, expect, expect_text, get, run, wait_until
 from kube.images import import_annulus_image
 from kube.load import under_load
 
@@ -171,6 +171,7 @@ def count_pods(phase: str) -> int:
 
 
 def check_repair(options: argparse.Namespace) -> None:
+    create("ResourceQuota", {"name": "storage"}, spec={"hard": {"requests.storage": "1Ti"}})
     with suppress(RuntimeError):
         release.install("image.tag=missing,storage.className=missing", "--wait", "--timeout=10s")
     expect("the install fails", "failed", json.loads(run(*HELM, "status", "annulus", "-o", "json"))["info"]["status"])

@@ -81,6 +81,8 @@ impl Check {
 }
 
 const SIM: Build = Build::Cargo("build --locked --release -p annulus-sim");
+const KUBERNETES: &str = "containerd coredns ctr etcd git helm ip iptables kube-apiserver kube-controller-manager \
+                          kube-proxy kube-scheduler kubectl kubelet ldd openssl runc setpriv unshare";
 
 /// The long scenarios get less data or fewer faults, but no bound is changed. The simulation's seeds and some scripts
 /// are split, to keep each check well within the time limit.
@@ -117,14 +119,19 @@ const TABLE: &[Check<&str>] = &[
     check("interop-balance", "PYTHON tests/interop/balance.py NEW --old OLD"),
     check("interop-cache", "PYTHON tests/interop/cache.py NEW").with("valkey-server"),
     check("interop-console", "PYTHON tests/interop/console.py NEW").with("chromium"),
-    check("interop-haproxy", "PYTHON tests/interop/haproxy.py NEW").with("haproxy"),
-    check("interop-helm", "PYTHON tests/interop/helm.py NEW")
-        .with("etcd helm kube-apiserver kube-controller-manager kube-scheduler kubectl ldd openssl podman strip"),
+    check("interop-generated_clients", "PYTHON tests/interop/generated_clients.py NEW").with("node npm"),
+    check("interop-haproxy", "PYTHON tests/interop/haproxy.py NEW").with("haproxy ip unshare"),
+    check("interop-helm", "PYTHON tests/interop/helm.py NEW values manifests repair").with(KUBERNETES),
+    check("interop-helm-pod-down", "PYTHON tests/interop/helm.py NEW pod-down").with(KUBERNETES),
+    check("interop-helm-scaling", "PYTHON tests/interop/helm.py NEW scaling lost-volume").with(KUBERNETES),
+    check("interop-helm-tls", "PYTHON tests/interop/helm.py NEW tls secured").with(KUBERNETES),
+    check("interop-helm-upgrade", "PYTHON tests/interop/helm.py NEW upgrade --old OLD").with(KUBERNETES),
     check("interop-http_kv", "PYTHON tests/interop/http_kv.py NEW").with("chromium curl nginx node"),
-    check("interop-http_service", "PYTHON tests/interop/http_service.py NEW").with("nginx node"),
+    check("interop-http_service", "PYTHON tests/interop/http_service.py NEW").with("ip nginx node unshare"),
     check("interop-large_data-overlap", "PYTHON tests/interop/large_data.py DYNAMIC overlap").with("cc"),
     // The chart's default size would exceed the time limit.
     check("interop-large_data-survive", "PYTHON tests/interop/large_data.py NEW survive --memory-mib=64"),
+    check("interop-names", "PYTHON tests/interop/names.py NEW").with("ip unshare"),
     check("interop-otel", "PYTHON tests/interop/otel.py BUILT/annulus").after(Build::Artifacts),
     check("interop-packages", "PYTHON tests/interop/packages.py target/artifacts").after(Build::Artifacts),
     check("interop-prometheus", "PYTHON tests/interop/prometheus.py NEW").with("haproxy prometheus promtool"),
@@ -135,6 +142,8 @@ const TABLE: &[Check<&str>] = &[
     check("interop-s3", "PYTHON tests/interop/s3.py NEW").with("curl weed"),
     check("interop-standby-cost", "PYTHON tests/interop/standby.py NEW cost"),
     check("interop-standby-faults", "PYTHON tests/interop/standby.py NEW faults"),
+    check("interop-systemd", "PYTHON tests/interop/systemd.py NEW --old OLD --commit COMMIT")
+        .with("adduser dpkg git ip nsenter setpriv systemd-analyze unshare"),
     check("interop-tight_disks", "PYTHON tests/interop/tight_disks.py NEW --old OLD").with("unshare"),
     check("interop-tls", "PYTHON tests/interop/tls.py NEW").with("curl openssl"),
     check("interop-upgrade_history", "PYTHON tests/interop/upgrade_history.py NEW --old OLD"),

@@ -48,6 +48,6 @@ spec:
   storageClassName: {{ $name }}-no-such-class
   resources:
     requests:
-      storage: 1Pi
+      storage: {{ include "annulus.storageSize" $ }}
 {{- end }}
 {{- end }}
