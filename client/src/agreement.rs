@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
-use annulus_types::{ClusterId, ErrorKind};
+use annulus_types::{ClusterId, ErrorKind, NodeInfo};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::channels::{Channels, Destination, Limits};
@@ -23,10 +24,12 @@ use crate::retry::Failure;
 use crate::{Builder, Client, Error};
 
 /// A single answer waits for a second one until this long after the start, or half of the client's deadline.
-const SECOND_ANSWER_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const SECOND_ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// Two answers that agree wait for the other addresses until this long after the start.
 const OTHER_ANSWERS_WAIT: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a doubtful answer must last. The DNS of Kubernetes caches records for this long.
+pub const DOUBT_PERIOD: Duration = Duration::from_secs(30);
 
 /// Describes the disagreement, if `answers` name more than one cluster. Each is an address and its cluster.
 #[must_use]
@@ -47,12 +50,28 @@ fn describe(mut claims: Vec<String>) -> String {
     )
 }
 
+/// Makes a long-running program distrust a single answer from an address that the cluster does not advertise. An
+/// outdated record looks like that while the right nodes are down, starting or slow to resolve. So does an alias, so the
+/// distrust ends. Holds the doubted cluster, and when it first answered.
+#[derive(Debug, Default)]
+pub(crate) struct Doubt(Mutex<Option<(ClusterId, Instant)>>);
+
+impl Doubt {
+    fn lasts(&self, cluster: ClusterId) -> bool {
+        let mut doubted = self.0.lock();
+        doubted.take_if(|(earlier, _)| *earlier != cluster);
+        let (_, since) = doubted.get_or_insert_with(|| (cluster, Instant::now()));
+        since.elapsed() < DOUBT_PERIOD
+    }
+}
+
 /// One attempt to find out whether the endpoints of a client agree.
 pub(crate) struct Poll {
     channels: Arc<Channels>,
     endpoints: BTreeSet<String>,
     started: Instant,
     client_deadline: Duration,
+    doubt: Option<Arc<Doubt>>,
 }
 
 impl Poll {
@@ -61,6 +80,7 @@ impl Poll {
         channels: &Arc<Channels>,
         endpoints: &[String],
         client_deadline: Duration,
+        doubt: Option<Arc<Doubt>>,
     ) -> Self {
         for addr in endpoints {
             channels.open(addr);
@@ -70,11 +90,19 @@ impl Poll {
             endpoints: endpoints.iter().cloned().collect(),
             started: Instant::now(),
             client_deadline,
+            doubt,
         }
     }
 
-    /// Checks that no other endpoint contradicts `source`, which has named `cluster`. The error is the disagreement.
-    pub(crate) async fn confirm(&self, source: &str, cluster: ClusterId) -> Result<(), String> {
+    /// Checks that no other endpoint contradicts `source`, which has named `cluster` and its `nodes`. The error is the
+    /// disagreement.
+    pub(crate) async fn confirm(
+        &self,
+        source: &str,
+        cluster: ClusterId,
+        nodes: &[NodeInfo],
+    ) -> Result<(), String> {
+        let is_advertised = |addr: &str| nodes.iter().any(|node| node.addr == addr);
         let mut pending = FuturesUnordered::new();
         for addr in self.endpoints.iter().filter(|addr| *addr != source) {
             pending
@@ -89,7 +117,7 @@ impl Poll {
         while let Ok(Some((addr, answer))) = timeout_at(until, pending.next()).await {
             match answer {
                 Ok(found) => answers.push((addr, found)),
-                Err(Failure::Reported(_)) => refusing.push(addr),
+                Err(Failure::Reported(_)) if !is_advertised(addr) => refusing.push(addr),
                 Err(_) => {}
             }
             if answers.len() > 1 && disagreement(&answers).is_none() {
@@ -97,12 +125,22 @@ impl Poll {
             }
         }
         let mut problem = disagreement(&answers);
-        // A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal,
-        // because a node that is cut off may not know the newest users.
+        // A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal, and
+        // so does membership, because a node that is cut off may not know the newest users.
         if answers.len() == 1 && !refusing.is_empty() {
             let mut claims = vec![format!("{source} is in cluster {cluster}")];
             claims.extend(refusing.iter().map(|addr| format!("{addr} refuses the credentials")));
             problem = Some(describe(claims));
+        } else if answers.len() == 1
+            && self.endpoints.len() > 1
+            && !is_advertised(source)
+            && self.doubt.as_ref().is_some_and(|doubt| doubt.lasts(cluster))
+        {
+            problem = Some(format!(
+                "only {source} names a cluster, {cluster}, which does not advertise that address; attaching after {} s \
+                 unless another address contradicts it",
+                DOUBT_PERIOD.as_secs()
+            ));
         }
         let Some(problem) = problem else { return Ok(()) };
         // Only a new connection follows a corrected record.
@@ -177,7 +215,7 @@ pub async fn connect_when_agreed(
     builder: Builder,
     on_wait: impl Fn(&str),
 ) -> Result<Client, Error> {
-    let mut shown = None;
+    let (builder, mut shown) = (builder.long_running(), None);
     loop {
         let client = builder.clone().connect_lazily()?;
         let Err(error) = Box::pin(client.first_contact()).await else { return Ok(client) };

@@ -39,6 +39,7 @@ use tokio::sync::Notify;
 pub use self::builder::Builder;
 pub(crate) use self::discovery::send_routes;
 use self::exactly_once::WriterPool;
+use crate::agreement::Doubt;
 use crate::cached::Caches;
 use crate::calls::{Call, CloseWriter, Prepared};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
@@ -73,6 +74,7 @@ struct Inner {
     deadline: Duration,
     uncapped_deadline: Duration,
     channels: Arc<Channels>,
+    doubt: Option<Arc<Doubt>>,
     cache: Arc<Mutex<RouteCache>>,
     /// Notified on the first reply from a newly elected leader.
     elected: Notify,
@@ -233,7 +235,7 @@ impl Client {
                 return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
             }
             if let Some(poll) = inner.start_poll() {
-                let confirmed = Box::pin(poll.confirm(&addr, cluster)).await;
+                let confirmed = Box::pin(poll.confirm(&addr, cluster, &[])).await;
                 confirmed.map_err(annulus_types::Error::not_ready)?;
             }
         }

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use super::exactly_once::WriterPool;
 use super::{Client, Inner};
+use crate::agreement::Doubt;
 use crate::cached::Caches;
 use crate::channels::{Bearer, Channels, TokenSource};
 use crate::error::Error;
@@ -33,6 +34,7 @@ impl Client {
             network: None,
             address_of: None,
             cluster: None,
+            doubt: None,
             exactly_once: true,
             is_forwarding: false,
             tls: None,
@@ -54,6 +56,7 @@ pub struct Builder {
     address_of: Option<fn(NodeId) -> String>,
     /// The cluster of all clients from this builder and its clones, if they must have the same one.
     cluster: Option<Arc<OnceLock<ClusterId>>>,
+    doubt: Option<Arc<Doubt>>,
     exactly_once: bool,
     is_forwarding: bool,
     tls: Option<ClientTls>,
@@ -187,6 +190,15 @@ impl Builder {
         self
     }
 
+    /// Makes the clients wait for a second answer if the first may come from an outdated record. Not part of the stable
+    /// API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn long_running(mut self) -> Self {
+        self.doubt = Some(Arc::default());
+        self
+    }
+
     /// Connects and fetches the routing table from the first endpoint that has one. If the cluster is not initialized
     /// yet, or the user has no role, this still succeeds, and the first call fetches the table.
     ///
@@ -249,6 +261,7 @@ impl Builder {
         routes.balancer = Balancer::new(self.replica_policy, self.zone, start << 32);
         let inner = Inner {
             channels,
+            doubt: self.doubt,
             deadline: self.deadline.min(limits::MAX_DEADLINE),
             uncapped_deadline: self.deadline,
             cache: Arc::new(Mutex::new(routes)),

@@ -9,10 +9,12 @@ use annulus_proto::v1::routes_client::RoutesClient;
 use annulus_runtime::OnEnd;
 use annulus_types::{Error, ErrorKind, NodeId, RoutingTable, Token, limits};
 use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 
 use super::hedge::first_reply;
 use super::{Client, Inner};
-use crate::agreement::Poll;
+use crate::agreement::{Poll, SECOND_ANSWER_WAIT};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::retry::{Backoff, Failure, is_denial};
 use crate::routes::RouteCache;
@@ -153,15 +155,25 @@ impl Inner {
             }
             return Ok(());
         }
-        let Ok(_guard) = tokio::time::timeout(left, self.refreshing.lock()).await else {
-            return Err(Failure::Unreachable("waiting for routes".to_owned()));
-        };
+        let deadline = tokio::time::Instant::now() + left;
+        let late = || Failure::Unreachable("waiting for routes".to_owned());
+        let locking = Arc::clone(&self.refreshing).lock_owned();
+        let guard = timeout_at(deadline, locking).await.map_err(|_| late())?;
         let held = self.cache.lock().table().is_some();
         if held {
             return Ok(());
         }
-        self.refresh(left).await?;
-        Ok(())
+        if !self.needs_agreement() || left > SECOND_ANSWER_WAIT.min(self.deadline / 2) * 3 / 2 {
+            return self.refresh(left).await.map(drop);
+        }
+        // A silent endpoint would outlast every call that is this short, so the poll continues for the next one.
+        let (reply, replied) = oneshot::channel();
+        let refresh = self.refresh(self.deadline);
+        self.env.tasks.spawn("fetch routes", OnEnd::Ignore, async move {
+            drop(reply.send(refresh.await.map(drop)));
+            drop(guard);
+        });
+        timeout_at(deadline, replied).await.map_err(|_| late())?.map_err(|_| late())?
     }
 
     /// Whether the endpoints have yet to agree on a cluster. A node's own client uses only verified addresses.
@@ -177,7 +189,7 @@ impl Inner {
             return None;
         }
         let endpoints = self.cache.lock().endpoints().to_vec();
-        Some(Poll::start(&self.channels, &endpoints, self.deadline))
+        Some(Poll::start(&self.channels, &endpoints, self.deadline, self.doubt.clone()))
     }
 
     /// Chooses the cluster before a call that needs no routes. A user without a role gets the call's own refusal.
@@ -226,7 +238,7 @@ impl Inner {
             });
             let (addr, table) = asked.await?;
             if let Some(poll) = poll {
-                let confirming = Box::pin(poll.confirm(addr, table.cluster));
+                let confirming = Box::pin(poll.confirm(addr, table.cluster, &table.nodes));
                 let confirmed =
                     tokio::time::timeout(deadline.left().unwrap_or_default(), confirming);
                 let late = |_| Failure::Unreachable(format!("only {addr} has answered in time"));

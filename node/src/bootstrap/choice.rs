@@ -6,13 +6,10 @@
 
 use std::time::Duration;
 
-use annulus_client::agreement::disagreement;
+use annulus_client::agreement::{DOUBT_PERIOD, disagreement};
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_types::ClusterId;
-
-/// How long a doubtful answer must last. The DNS of Kubernetes caches records for this long.
-const DOUBT_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Choice {

@@ -132,6 +132,7 @@ pub(crate) async fn find_cluster_to_join(
         }
     }
     if replies.is_empty() && !reasons.is_empty() {
+        *chooser = ClusterChooser::default();
         return Err(JoinObstacle::Silence(reasons.join("; ")));
     }
     // The list may have this node under another name.

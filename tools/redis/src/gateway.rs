@@ -47,7 +47,7 @@ impl Gateway {
         tls: Option<ClientTls>,
     ) -> Result<Self, Error> {
         // The client of a later login must not follow an endpoint to another cluster.
-        let plain = Client::builder().endpoints(endpoints).same_cluster();
+        let plain = Client::builder().endpoints(endpoints).same_cluster().long_running();
         let has_tls = tls.is_some();
         let builder = tls.into_iter().fold(plain, Builder::tls);
         let client = builder.clone().connect_lazily()?;

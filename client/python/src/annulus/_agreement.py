@@ -84,8 +84,9 @@ class Poll:
                 probe.is_refused = isinstance(failure, Unauthenticated | Forbidden)
                 logging.getLogger("annulus").debug("%s names no cluster: %s", address, str(failure))
 
-    async def contradiction(self, source: str, cluster: bytes) -> str | None:
-        """Describes the disagreement, if another endpoint contradicts `source`, which has named `cluster`."""
+    async def contradiction(self, source: str, table: pb.RoutingTable) -> str | None:
+        """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
+        cluster, members = table.cluster_id, {node.addr for node in table.nodes}
         await self.ask_all_but(source)
         scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
         second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + _OTHER_ANSWERS_WAIT_S * scale)
@@ -102,9 +103,9 @@ class Poll:
             await changed.wait(until - now())
 
         claims = [f"{address} is in cluster {it.hex()}" for address, it in answers.items()]
-        refusing = [address for address, probe in others.items() if probe.is_refused]
-        # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal,
-        # because a node that is cut off may not know the newest users.
+        refusing = [address for address, probe in others.items() if probe.is_refused and address not in members]
+        # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal, and
+        # so does membership, because a node that is cut off may not know the newest users.
         if len(answers) == 1 and refusing:
             claims += [f"{address} refuses the credentials" for address in refusing]
         elif is_unanimous:

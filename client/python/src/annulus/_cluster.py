@@ -185,7 +185,7 @@ class Cluster:
                 # The other lookups and handshakes overlap with the call.
                 await poll.ask_all_but(self.endpoints.current.address)
                 table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, retry)
-                problem = await poll.contradiction(retry.endpoint.address, table.cluster_id)
+                problem = await poll.contradiction(retry.endpoint.address, table)
             finally:
                 await self.runtime.finish(poll.close())
             if problem is None:

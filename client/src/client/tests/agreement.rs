@@ -14,6 +14,49 @@ fn two_clusters() -> (Cluster, Cluster) {
     (Cluster::start(Some(table(1, Some(2)))), Cluster::start(Some(other)))
 }
 
+/// A table that advertises none of the clients' endpoints.
+fn with_other_names(cluster: ClusterId) -> RoutingTable {
+    let mut table = RoutingTable { cluster, ..table(1, Some(2)) };
+    for node in &mut table.nodes {
+        node.addr.insert_str(0, "other-");
+    }
+    table
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_running_program_doubts_a_single_answer_for_a_while() {
+    for is_stale in [true, false] {
+        let own = Cluster::start(Some(table(1, Some(2))));
+        let other = Cluster::start(Some(with_other_names(OTHER)));
+        let original = own.redirect(1, &other);
+        let down = [2, 3].map(|id| (id, own.refuse_at(id)));
+        let start = Instant::now();
+        let (connected, ()) = tokio::join!(connect_when_agreed(own.builder(), |_| {}), async {
+            sleep(Duration::from_secs(25)).await;
+            if is_stale {
+                for (id, node) in down.into_iter().chain([(1, original)]) {
+                    own.accept_at(id, node);
+                }
+            }
+        });
+        let cluster = connected.unwrap().routes().await.unwrap().cluster;
+        let expected = if is_stale { (CLUSTER, false) } else { (OTHER, true) };
+        assert_eq!((cluster, start.elapsed().as_secs() >= 30), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_calls_succeed_once_the_poll_has_outlasted_silent_endpoints() {
+    let cluster = Cluster::start(Some(table(1, Some(1))));
+    let _paused = [2, 3].map(|id| cluster.pause_at(id));
+    let client = cluster.builder().connect_lazily().unwrap();
+    let mut successes = Vec::new();
+    for _ in 0..4 {
+        successes.push(client.put("k", "v").deadline(Duration::from_millis(400)).await.is_ok());
+    }
+    assert_eq!(successes, [false, false, true, true]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn endpoints_of_two_clusters_are_refused_in_any_order() {
     for stale in 1..=3 {
@@ -41,7 +84,13 @@ async fn fast_answer_of_another_cluster_waits_for_slow_lookups() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_credentials_contradict_one_answer_but_not_two() {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
+    let members = Cluster::start(Some(table(1, Some(2))));
+    for id in [2, 3] {
+        members.node(id).state.lock().refuses_credentials = true;
+    }
+    members.client().await;
+
+    let cluster = Cluster::start(Some(with_other_names(CLUSTER)));
     cluster.node(3).state.lock().refuses_credentials = true;
     cluster.client().await;
     cluster.node(2).state.lock().refuses_credentials = true;
