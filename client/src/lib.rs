@@ -129,6 +129,7 @@ mod lock;
 pub mod lost_nodes;
 mod op_id;
 mod pipeline;
+mod poll;
 mod rerun_queues;
 mod retry;
 mod routes;

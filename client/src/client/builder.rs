@@ -13,10 +13,10 @@ use tokio::sync::Notify;
 
 use super::exactly_once::WriterPool;
 use super::{Client, Inner};
-use crate::agreement::Doubt;
 use crate::cached::Caches;
 use crate::channels::{Bearer, Channels, TokenSource};
 use crate::error::Error;
+use crate::poll::Doubt;
 use crate::retry::RetryBudget;
 use crate::routes::{Balancer, ReplicaPolicy, RouteCache};
 use crate::stats::Counters;

@@ -14,8 +14,8 @@ use tokio::time::timeout_at;
 
 use super::hedge::first_reply;
 use super::{Client, Inner};
-use crate::agreement::{Poll, SECOND_ANSWER_WAIT};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
+use crate::poll::{Poll, SECOND_ANSWER_WAIT};
 use crate::retry::{Backoff, Failure, is_denial};
 use crate::routes::RouteCache;
 
