@@ -334,6 +334,11 @@ impl Channels {
         Ok(connection.identity.clone().await?.cluster)
     }
 
+    /// Waits until the name in `addr` is resolved, or its lookup has failed.
+    pub(crate) async fn look_up(&self, addr: &str) {
+        self.dialer.network.look_up(addr).await;
+    }
+
     /// Makes the next call to `addr` open a new connection. Calls in flight continue.
     pub(crate) fn discard(&self, addr: &str) {
         self.slots.lock().by_addr.remove(addr);

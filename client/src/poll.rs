@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_types::{ClusterId, NodeInfo};
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -102,7 +103,19 @@ impl Poll {
         until = until.max(self.started + SECOND_ANSWER_WAIT.min(longest_wait));
         let mut answers = vec![(source, cluster)];
         let mut refusing = Vec::new();
-        while let Ok(Some((addr, answer))) = timeout_at(until, pending.next()).await {
+        let mut awaits_lookups = !is_advertised(source);
+        loop {
+            let (addr, answer) = match timeout_at(until, pending.next()).await {
+                Ok(Some(answered)) => answered,
+                // An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
+                Err(_) if awaits_lookups && answers.len() == 1 => {
+                    awaits_lookups = false;
+                    join_all(self.endpoints.iter().map(|addr| self.channels.look_up(addr))).await;
+                    until = Instant::now() + SECOND_ANSWER_WAIT.min(longest_wait) / 2;
+                    continue;
+                }
+                Ok(None) | Err(_) => break,
+            };
             match answer {
                 Ok(found) => answers.push((addr, found)),
                 Err(Failure::Reported(_)) if !is_advertised(addr) => refusing.push(addr),

@@ -210,7 +210,7 @@ def stale_record(options: argparse.Namespace, cleanup: ExitStack) -> None:
     # Like a cached record, this one answers at once.
     Path("hosts").write_text(f"{other.addresses[1]} {shop.host(1)}\n")
     run("mount", "--bind", "hosts", "/etc/hosts")
-    names.delay_s = 0.5
+    names.delay_s = 1.5
     endpoints = shop.hosts(CLIENT)
     claim = f"{shop.host(1)}:{CLIENT} is in cluster {other.id}"
 

@@ -50,6 +50,25 @@ def test_a_fast_answer_of_another_cluster_waits_for_a_slow_endpoint(proxy: Proxy
         annulus.connect([foreign, proxy.endpoint], timeout=2)
 
 
+def test_a_single_answer_under_another_name_waits_for_slow_lookups(
+    proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolved = threading.Event()
+
+    def look_up(*_: object) -> None:
+        time.sleep(1)
+        resolved.set()
+
+    def delay(forward: Forward) -> bytes:
+        resolved.wait(PATIENCE)
+        return forward()
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    proxy.rules["Get"] = delay
+    with proxy_to(foreign) as stale, pytest.raises(annulus.Unavailable, match="different clusters"):
+        annulus.connect([stale.endpoint, proxy.endpoint], timeout=4)
+
+
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:
     class Refusal(grpc.RpcError):
         def code(self) -> grpc.StatusCode:

@@ -108,7 +108,8 @@ pub fn failing_requests(
         let problem = format!(
             "{faults} of {requests} requests to node {id} failed in the last {elapsed_s} s."
         );
-        let action = "Fix any other findings first. The metric `annulus_request_errors_total` has the kinds of errors.";
+        let action = "Fix any other findings first. The metric `annulus_request_errors_total` has the kinds of errors. \
+            `Overloaded` can mean that a shard is out of request ids; `kvctl hot` then shows the busy key.";
         Finding::new("failing-requests", Some(id), problem, action)
     })
 }

@@ -5,7 +5,7 @@
 //! lookup, so a changed record is followed as soon as the name server reports it.
 //!
 //! Invariants:
-//! - A process has at most one lookup per name in progress, on at most [`MAX_THREADS`] threads. These are not the
+//! - A process has at most one lookup per name in progress, on at most `MAX_THREADS` threads. These are not the
 //!   runtime's, which would wait for them at its shutdown.
 //! - An earlier answer is used only if the current lookup is slow, and only while the answer is recent or a connection
 //!   to the name is open.

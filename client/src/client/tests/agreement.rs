@@ -74,12 +74,19 @@ async fn endpoints_of_two_clusters_are_refused_in_any_order() {
 
 #[tokio::test(start_paused = true)]
 async fn fast_answer_of_another_cluster_waits_for_slow_lookups() {
-    let (own, other) = two_clusters();
-    own.redirect(1, &other);
-    own.delay_connections(2, Duration::from_millis(700));
-    own.delay_connections(3, Duration::from_millis(700));
-    let error = own.builder().connect().await.unwrap_err();
-    assert!(error.to_string().contains("different clusters"), "{error}");
+    for (delay_ms, reason) in [
+        (700, "different clusters"),
+        (3_000, "different clusters"),
+        (60_000, "has answered in time"),
+    ] {
+        let own = Cluster::start(Some(table(1, Some(2))));
+        let other = Cluster::start(Some(with_other_names(OTHER)));
+        own.redirect(1, &other);
+        own.delay_lookup(2, Duration::from_millis(delay_ms));
+        own.delay_lookup(3, Duration::from_millis(delay_ms));
+        let error = own.builder().connect().await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{delay_ms}: {error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

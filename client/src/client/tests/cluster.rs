@@ -25,8 +25,8 @@ use super::shard::Shard;
 #[derive(Debug, Default)]
 struct FakeNetwork(
     Mutex<BTreeMap<String, mpsc::Sender<DuplexStream>>>,
-    /// How long it takes to connect to an address.
-    Mutex<BTreeMap<String, Duration>>,
+    /// When the lookup of an address ends.
+    Mutex<BTreeMap<String, tokio::time::Instant>>,
 );
 
 impl Network for FakeNetwork {
@@ -36,15 +36,21 @@ impl Network for FakeNetwork {
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            let delay = self.1.lock().get(addr).copied();
-            if let Some(delay) = delay {
-                tokio::time::sleep(delay).await;
-            }
+            self.look_up(addr).await;
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
             let node = self.0.lock().get(addr).cloned().ok_or_else(refused)?;
             let (near, far) = tokio::io::duplex(64 * 1024);
             node.send(far).await.map_err(|_| refused())?;
             Ok(Box::new(near) as Stream)
+        })
+    }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+        let end = self.1.lock().get(addr).copied();
+        Box::pin(async move {
+            if let Some(end) = end {
+                tokio::time::sleep_until(end).await;
+            }
         })
     }
 }
@@ -174,8 +180,8 @@ impl Cluster {
         Refused(self.network.0.lock().insert(addr(id), stranger))
     }
 
-    pub(super) fn delay_connections(&self, id: u32, delay: Duration) {
-        self.network.1.lock().insert(addr(id), delay);
+    pub(super) fn delay_lookup(&self, id: u32, delay: Duration) {
+        self.network.1.lock().insert(addr(id), tokio::time::Instant::now() + delay);
     }
 
     /// Makes node `id` accept connections again.
