@@ -235,7 +235,13 @@ impl Client {
                 return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
             }
             if let Some(poll) = inner.start_poll() {
-                let confirmed = Box::pin(poll.confirm(&addr, cluster, &[])).await;
+                let confirmed = tokio::time::timeout(
+                    inner.deadline,
+                    Box::pin(poll.confirm(&addr, cluster, &[])),
+                )
+                .await;
+                let confirmed =
+                    confirmed.unwrap_or_else(|_| Err(format!("only {addr} has answered in time")));
                 confirmed.map_err(annulus_types::Error::not_ready)?;
             }
         }

@@ -1,14 +1,14 @@
 //! Asks the other endpoints of a client whether they contradict its first answer. [`crate::agreement`] has the rule.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_types::{ClusterId, NodeInfo};
-use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::channels::Channels;
 use crate::retry::Failure;
@@ -83,6 +83,36 @@ impl Poll {
         }
     }
 
+    /// Asks `addr` for its cluster, and gives up at `until`. An outdated record is cached, so it beats names that are
+    /// slow to resolve. With `awaits_lookup`, such a name does not count as dead.
+    async fn ask<'a>(
+        &self,
+        addr: &'a str,
+        expected: ClusterId,
+        until: Instant,
+        awaits_lookup: bool,
+    ) -> (&'a str, Result<ClusterId, Failure>) {
+        let patience = async {
+            sleep_until(until).await;
+            if awaits_lookup {
+                self.channels.look_up(addr).await;
+                sleep(SECOND_ANSWER_WAIT.min(self.client_deadline / 2) / 2).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.channels.identify(addr, expected) => (addr, answer),
+            () = patience => (addr, Err(Failure::Unreachable("no reply".to_owned()))),
+        }
+    }
+
+    /// Restarts the period for which a single answer must last.
+    pub(crate) fn reset_doubt(&self) {
+        if let Some(doubt) = &self.doubt {
+            *doubt.0.lock() = None;
+        }
+    }
+
     /// Checks that no other endpoint contradicts `source`, which has named `cluster` and its `nodes`. The error is the
     /// disagreement.
     pub(crate) async fn confirm(
@@ -92,34 +122,29 @@ impl Poll {
         nodes: &[NodeInfo],
     ) -> Result<(), String> {
         let is_advertised = |addr: &str| nodes.iter().any(|node| node.addr == addr);
-        let mut pending = FuturesUnordered::new();
-        for addr in self.endpoints.iter().filter(|addr| *addr != source) {
-            pending
-                .push(async move { (addr.as_str(), self.channels.identify(addr, cluster).await) });
-        }
         let longest_wait = self.client_deadline / 2;
         // If all lookups are slow, the first answer is late too, and the others follow it closely.
         let mut until = Instant::now() + OTHER_ANSWERS_WAIT.min(longest_wait / 4);
         until = until.max(self.started + SECOND_ANSWER_WAIT.min(longest_wait));
+        let mut pending = FuturesUnordered::new();
+        for addr in self.endpoints.iter().filter(|addr| *addr != source) {
+            let awaits_lookup = !is_advertised(source) && addr.parse::<SocketAddr>().is_err();
+            pending.push(self.ask(addr, cluster, until, awaits_lookup));
+        }
         let mut answers = vec![(source, cluster)];
         let mut refusing = Vec::new();
-        let mut awaits_lookups = !is_advertised(source);
         loop {
-            let (addr, answer) = match timeout_at(until, pending.next()).await {
-                Ok(Some(answered)) => answered,
-                // An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
-                Err(_) if awaits_lookups && answers.len() == 1 => {
-                    awaits_lookups = false;
-                    join_all(self.endpoints.iter().map(|addr| self.channels.look_up(addr))).await;
-                    until = Instant::now() + SECOND_ANSWER_WAIT.min(longest_wait) / 2;
-                    continue;
-                }
-                Ok(None) | Err(_) => break,
+            let next = match answers.len() {
+                1 => pending.next().await,
+                _ => timeout_at(until, pending.next()).await.unwrap_or_default(),
             };
-            match answer {
-                Ok(found) => answers.push((addr, found)),
-                Err(Failure::Reported(_)) if !is_advertised(addr) => refusing.push(addr),
-                Err(_) => {}
+            match next {
+                Some((addr, Ok(found))) => answers.push((addr, found)),
+                Some((addr, Err(Failure::Reported(_)))) if !is_advertised(addr) => {
+                    refusing.push(addr)
+                }
+                Some(_) => {}
+                None => break,
             }
             if answers.len() > 1 && disagreement(&answers).is_none() {
                 until = self.started + OTHER_ANSWERS_WAIT.min(longest_wait);
@@ -132,6 +157,9 @@ impl Poll {
             let mut claims = vec![format!("{source} is in cluster {cluster}")];
             claims.extend(refusing.iter().map(|addr| format!("{addr} refuses the credentials")));
             problem = Some(describe(claims));
+        }
+        if problem.is_some() {
+            self.reset_doubt();
         } else if answers.len() == 1
             && self.endpoints.len() > 1
             && !is_advertised(source)

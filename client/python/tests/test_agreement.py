@@ -53,9 +53,11 @@ def test_a_fast_answer_of_another_cluster_waits_for_a_slow_endpoint(proxy: Proxy
 def test_a_single_answer_under_another_name_waits_for_slow_lookups(
     proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    resolved = threading.Event()
+    resolved, is_hanging = threading.Event(), True
 
     def look_up(*_: object) -> None:
+        if is_hanging:
+            resolved.wait(PATIENCE)
         time.sleep(1)
         resolved.set()
 
@@ -65,8 +67,13 @@ def test_a_single_answer_under_another_name_waits_for_slow_lookups(
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     proxy.rules["Get"] = delay
-    with proxy_to(foreign) as stale, pytest.raises(annulus.Unavailable, match="different clusters"):
-        annulus.connect([stale.endpoint, proxy.endpoint], timeout=4)
+    slow = proxy.endpoint.replace("127.0.0.1", "localhost")
+    with proxy_to(foreign) as stale:
+        with pytest.raises(annulus.Unavailable, match="other names are slow"):
+            annulus.connect([stale.endpoint, slow], timeout=2)
+        is_hanging = False
+        with pytest.raises(annulus.Unavailable, match="different clusters"):
+            annulus.connect([stale.endpoint, slow], timeout=4)
 
 
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:

@@ -202,7 +202,7 @@ impl Builder {
     /// Connects and fetches the routing table from the first endpoint that has one. If the cluster is not initialized
     /// yet, or the user has no role, this still succeeds, and the first call fetches the table.
     ///
-    /// The other endpoints must not belong to another cluster. Silent ones delay this check by at most a second.
+    /// The other endpoints must not belong to another cluster. Silent ones delay this check by about a second.
     ///
     /// # Errors
     /// Fails if an endpoint is not a valid `host:port`. It is `NotReady` if none responds before the deadline, or if

@@ -236,12 +236,24 @@ impl Inner {
                 let table = channels.call(to, 0, limits, send).await?;
                 decode(channels, addr, table).map_err(Failure::Reported)
             });
-            let (addr, table) = asked.await?;
+            let answered = asked.await;
+            // An attempt that the deadline cut short does not show that the endpoints are silent.
+            if let Some(poll) = &poll
+                && answered.is_err()
+                && deadline.left().is_some()
+            {
+                poll.reset_doubt();
+            }
+            let (addr, table) = answered?;
             if let Some(poll) = poll {
                 let confirming = Box::pin(poll.confirm(addr, table.cluster, &table.nodes));
                 let confirmed =
                     tokio::time::timeout(deadline.left().unwrap_or_default(), confirming);
-                let late = |_| Failure::Unreachable(format!("only {addr} has answered in time"));
+                let late = |_| {
+                    let reason = format!("only {addr} has answered in time");
+                    cache.lock().disagreement.get_or_insert_with(|| reason.clone());
+                    Failure::Unreachable(reason)
+                };
                 if let Err(disagreement) = confirmed.await.map_err(late)? {
                     cache.lock().disagreement = Some(disagreement.clone());
                     return Err(Failure::Unreachable(disagreement));

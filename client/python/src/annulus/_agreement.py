@@ -6,6 +6,7 @@ endpoint, and connects only if all that name a cluster name the same one. Endpoi
 Invariant: each probe has its own channel. Closing it ends the probe, and the next poll looks the name up again.
 """
 
+import ipaddress
 import logging
 import socket
 from contextlib import suppress
@@ -26,9 +27,21 @@ _OTHER_ANSWERS_WAIT_S = 0.25
 _CLOSE_WAIT_S = 0.5
 
 
+def _host(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+def _is_name(address: str) -> bool:
+    try:
+        ipaddress.ip_address(_host(address))
+    except ValueError:
+        return True
+    return False
+
+
 async def _resolve(address: str, _: Runtime) -> None:
     with suppress(OSError, UnicodeError):
-        socket.getaddrinfo(address.rpartition(":")[0].strip("[]"), None)
+        socket.getaddrinfo(_host(address), None)
 
 
 class _Probe:
@@ -36,6 +49,7 @@ class _Probe:
         self.channel = channel
         self.cluster = b""
         self.is_refused = False
+        self.is_resolving = False
         self.has_ended = False
         self.ended = runtime.signal()
 
@@ -91,12 +105,15 @@ class Poll:
                 probe.is_refused = isinstance(failure, Unauthenticated | Forbidden)
                 logging.getLogger("annulus").debug("%s names no cluster: %s", address, str(failure))
 
-    async def _look_up(self, addresses: list[str]) -> bool:
-        """Whether the lookups of all `addresses` end before the deadline. gRPC does not reveal its own."""
-        signals = [self._runtime.signal() for _ in addresses]
-        for address, ended in zip(addresses, signals, strict=True):
-            self._runtime.start(partial(self._runtime.in_thread, partial(_resolve, address)), ended.set)
-        return all([await ended.wait(self._deadline - now()) for ended in signals])
+    def _look_up(self, address: str, probe: _Probe) -> None:
+        """Finds out when the name is resolved, which gRPC does not reveal."""
+
+        def end() -> None:
+            probe.is_resolving = False
+            self._changed.set()
+
+        probe.is_resolving = True
+        self._runtime.start(partial(self._runtime.in_thread, partial(_resolve, address)), end)
 
     async def contradiction(self, source: str, table: pb.RoutingTable) -> str | None:
         """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
@@ -105,7 +122,7 @@ class Poll:
         scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
         second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + _OTHER_ANSWERS_WAIT_S * scale)
         others = {address: probe for address, probe in self._probes.items() if address != source}
-        awaits_lookups, is_resolved = source not in members, True
+        awaits_lookups = source not in members
         while True:
             changed = self._changed = self._runtime.signal()
             is_complete = all(probe.has_ended for probe in others.values())
@@ -113,20 +130,22 @@ class Poll:
             is_unanimous = len(set(answers.values())) == 1
             is_confirmed = is_unanimous and len(answers) > 1
             until = self._started + _OTHER_ANSWERS_WAIT_S * scale if is_confirmed else second_until
-            if is_complete or (now() >= until and (len(answers) > 1 or not awaits_lookups)):
-                break
-            if now() < until:
+            silent = {address: it for address, it in others.items() if not it.has_ended and len(answers) == 1}
+            if any(probe.is_resolving for probe in silent.values()):
+                if not await changed.wait(self._deadline - now()):
+                    return f"only {source} has answered in time, and other names are slow; check the name servers"
+                second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
+            elif not is_complete and now() < until:
                 await changed.wait(until - now())
-            else:
+            elif awaits_lookups and (names := [address for address in silent if _is_name(address)]):
                 # An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
                 awaits_lookups = False
-                is_resolved = await self._look_up([address for address, it in others.items() if not it.has_ended])
                 second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
+                for address in names:
+                    self._look_up(address, silent[address])
+            else:
+                break
 
-        if len(answers) == 1 and not is_resolved:
-            return (
-                f"only {source} has answered in time, and the other names are slow to resolve; check the name servers"
-            )
         claims = [f"{address} is in cluster {it.hex()}" for address, it in answers.items()]
         refusing = [address for address, probe in others.items() if probe.is_refused and address not in members]
         # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal, and

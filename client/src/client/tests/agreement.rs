@@ -46,6 +46,36 @@ async fn long_running_program_doubts_a_single_answer_for_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn doubt_starts_again_after_a_disagreement() {
+    let own = Cluster::start(Some(table(1, Some(2))));
+    let other = Cluster::start(Some(with_other_names(OTHER)));
+    own.redirect(1, &other);
+    own.refuse_at(3);
+    let second = own.refuse_at(2);
+    let start = Instant::now();
+    let (connected, ()) = tokio::join!(connect_when_agreed(own.builder(), |_| {}), async {
+        sleep(Duration::from_secs(10)).await;
+        own.accept_at(2, second);
+        sleep(Duration::from_secs(60)).await;
+        own.refuse_at(2);
+    });
+    connected.unwrap();
+    assert!(start.elapsed() >= Duration::from_secs(100), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_lookup_neither_outweighs_two_answers_nor_ends_a_long_running_program() {
+    for second_s in [2, 20] {
+        let cluster = Cluster::start(Some(with_other_names(CLUSTER)));
+        cluster.delay_lookup(2, Duration::from_secs(second_s));
+        cluster.delay_lookup(3, Duration::from_secs(3_600));
+        let start = Instant::now();
+        connect_when_agreed(cluster.builder(), |_| {}).await.unwrap();
+        assert_eq!(start.elapsed().as_secs(), second_s);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn short_calls_succeed_once_the_poll_has_outlasted_silent_endpoints() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let _paused = [2, 3].map(|id| cluster.pause_at(id));
