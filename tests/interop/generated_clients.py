@@ -1,7 +1,7 @@
 """Checks the clients that stock tools make from the OpenAPI file and from the .proto files.
 
 The part `openapi` generates a client with openapi-python-client, and calls each of its operations. The part `node` runs
-the manual's example for Node.js stubs, and needs Node.js 20 and npm. kvctl must be next to annulus.
+the manual's example for Node.js stubs, and needs Node.js 26 and npm. kvctl must be next to annulus.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Checks the Redis gateway with real client libraries, against Valkey's replies, and with access control.
 
-Needs Valkey, Node.js 20 and npm. The servers run on loopback ports in a temporary directory. A failed part prints their
+Needs Valkey, Node.js 26 and npm. The servers run on loopback ports in a temporary directory. A failed part prints their
 logs, and the other parts still run.
 """
 

@@ -244,7 +244,7 @@ def test_a_cancel_scope_leaves_no_lock(client: Client, proxy: Proxy, method: str
                     await inner.put(f"data/{key}", "")
                 await anyio.sleep_forever()
 
-    anyio.run(main)
+    anyio.run(main)  # type: ignore[arg-type]  # anyio's annotations need Python 3.11, and mypy checks for 3.10.
     wait_until(lambda: client.get(key) is None)
 
 

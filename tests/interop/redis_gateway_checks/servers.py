@@ -16,7 +16,7 @@ def tool(name: str) -> str:
     if path := shutil.which(name) or shutil.which(name.replace("redis-", "valkey-")):
         return path
     remedy = "Debian's valkey-server and valkey-tools, or conda-forge's valkey-server"
-    raise SystemExit(f"{name} is not on PATH; install {'Node.js 20 and npm' if name in ['node', 'npm'] else remedy}")
+    raise SystemExit(f"{name} is not on PATH; install {'Node.js 26 and npm' if name in ['node', 'npm'] else remedy}")
 
 
 def answers(port: int, tls: ssl.SSLContext | None = None) -> bool:
