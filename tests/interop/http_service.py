@@ -3,7 +3,7 @@
 `service` runs the manual's service behind a default nginx on 1,024 shards, through kills, splits and merges.
 `frozen` runs it behind deploy/nginx.conf while a node does not answer.
 `restarts` and `moves` use that file through quick rolling restarts, after which the nodes have the same or new
-addresses. `repeats` checks which writes it repeats.
+addresses. They also provoke the rare failures of such a restart. `repeats` checks which writes the file repeats.
 `waiters` keeps a thousand watches and locks waiting at one small node, and `few-files` more than it has room for.
 `rights` uses locks under access control and a rate limit, and `queues` with a lost place and too many tickets.
 
@@ -12,6 +12,7 @@ Needs ip, nginx, node and unshare on PATH, and a hard limit of at least 16,384 o
 
 import argparse
 import http.client
+import http.server
 import json
 import re
 import resource
@@ -36,7 +37,7 @@ from support.network import HOST, fetch, read_metric, reserve_ports
 from support.nodes import HTTP
 from support.private_network import is_private, private_part
 from support.processes import ENVIRONMENT, kill, logged, serve
-from support.rolling import NODES, RollingCluster, assert_served, call_while_rolling
+from support.rolling import ALL_NODES, NODES, RollingCluster, assert_served, call_while_rolling
 from support.script import parse_options, require, run_parts
 from support.waiting import wait_until
 
@@ -247,8 +248,71 @@ def outcome(method: str, path: str, body: bytes | None = None, has_id: bool = Fa
     return "ok" if status == 200 else f"{status} {reply['message'] if isinstance(reply, dict) else 'from nginx'}"
 
 
+def imitate_node(port: int, readiness: int, hang_up: threading.Event, cleanup: ExitStack) -> None:
+    """Answers /readyz with the status `readiness`. Any other request loses its connection once `hang_up` is set."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def handle(self) -> None:
+            if b" /readyz " in self.request.recv(MIB):
+                self.wfile.write(b"HTTP/1.0 %d \r\nContent-Length: 0\r\n\r\n" % readiness)
+            else:
+                hang_up.wait()
+
+    class Server(http.server.ThreadingHTTPServer):
+        request_queue_size = 64
+
+    server = cleanup.enter_context(Server((HOST, port), Handler))
+    threading.Thread(target=server.serve_forever).start()
+    cleanup.callback(server.shutdown)
+    cleanup.callback(hang_up.set)
+
+
+def write_without_ids() -> None:
+    for number in range(10):
+        succeed(NGINX_PORT, "PUT", "/v1/kv/a", b"value")
+        succeed(NGINX_PORT, "DELETE", "/v1/kv/a")
+        succeed(NGINX_PORT, "POST", f"/v1/lock/{number}?ttl=1h")
+
+
+def write_past_outdated_addresses(cluster: RollingCluster) -> None:
+    """Most addresses refuse connections, so attempts at random ones would often all fail."""
+    cluster.names.records[ALL_NODES] += [f"127.0.0.{host}" for host in range(2, 22)]
+    with ExitStack() as nginx:
+        serve_nginx(True, nginx)
+        write_without_ids()
+    cluster.names.records[ALL_NODES] = list(cluster.addresses.values())
+    print("ok: writes find a node among outdated addresses")
+
+
+def write_past_stopping_node(cluster: RollingCluster) -> None:
+    """A stopping node closes its connections just as a request arrives. An imitation does that every time."""
+    with ExitStack() as nginx:
+        serve_nginx(False, nginx)
+        uploads = [http.client.HTTPConnection(HOST, NGINX_PORT, timeout=LIMIT_S) for _ in NODES]
+        for upload in uploads:
+            upload.request("PUT", "/v1/kv/a", headers={"Content-Length": "1"})
+        succeed(NGINX_PORT, "GET", "/v1/kv?prefix=")
+        cluster.stop(2)
+        for upload in uploads:
+            upload.send(b"v")
+            assert answer(upload)[0] == 200, "an upload has failed, although its node stopped before it was sent"
+    with ExitStack() as imitation:
+        hang_up = threading.Event()
+        hang_up.set()
+        imitate_node(cluster.port(2, HTTP), 503, hang_up, imitation)
+        serve_nginx(False, imitation)
+        write_without_ids()
+    cluster.start(2)
+    cluster.wait_until_ready(2)
+    print("ok: writes avoid a stopping node")
+
+
 def check_rolling_restart(options: argparse.Namespace, cleanup: ExitStack, move: bool) -> None:
     cluster = RollingCluster(options.annulus, move, cleanup)
+    if move:
+        write_past_outdated_addresses(cluster)
+    else:
+        write_past_stopping_node(cluster)
     serve_nginx(move, cleanup)
     succeed(NGINX_PORT, "PUT", "/v1/kv/count", b"0")
     calls = {
@@ -269,18 +333,20 @@ def check_repeats(options: argparse.Namespace, cleanup: ExitStack) -> None:
     writes.append(("PUT", "/v1/kv/../lock/c", b"v"))
     requests = [(*write, has_id) for write in writes for has_id in [False, True]]
     requests += [("GET", "/v1/kv?prefix=", None, False)]
-    cluster.processes[2].send_signal(signal.SIGSTOP)
+    cluster.stop(2)
     for port in [cluster.port(1, HTTP), cluster.port(3, HTTP)]:
         wait_until("every shard has a leader", partial(fetch, port, "v1/kv?prefix="))
     for is_killed, failure in [(False, 504), (True, 502)]:
         with ExitStack() as nginx:
+            hang_up = threading.Event()
+            imitate_node(cluster.port(2, HTTP), 200, hang_up, nginx)
             serve_nginx(False, nginx)
-            # Round robin sends one request of each kind to the frozen node.
+            # Round robin sends one request of each kind to the imitation.
             sent = {request: [send(NGINX_PORT, *request) for _ in NODES] for request in requests}
             if is_killed:
                 connections = [connection for group in sent.values() for connection in group]
                 wait_until("two nodes have answered", partial(has_answers, connections, 2 * len(requests)))
-                kill(cluster.processes[2])
+                hang_up.set()
             for (method, path, _, has_id), group in sent.items():
                 statuses = sorted(answer(connection)[0] for connection in group)
                 expected = [200, 200, 200 if has_id or method == "GET" else failure]
