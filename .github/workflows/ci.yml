@@ -15,7 +15,7 @@ concurrency:
 env:
   # Pinned because warnings are errors, and new releases add lints.
   # Do not set RUSTFLAGS here: it would override the flags in .cargo/config.toml.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   test:

@@ -10,7 +10,7 @@ permissions:
 
 env:
   # The same as in ci.yml.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
   # Release 0.1.7. The scenarios upgrade from it, and its Python tests run against the new server.
   PREVIOUS_RELEASE: "38c456a"
 

@@ -10,7 +10,7 @@ permissions:
 
 env:
   # The same as in ci.yml.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   release:

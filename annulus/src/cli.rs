@@ -116,7 +116,6 @@ fn block_on(work: impl Future<Output = u8>) -> ExitCode {
 }
 
 /// Runs `kvctl`. `args` starts with the program name.
-#[must_use]
 pub fn kvctl(args: Vec<OsString>) -> ExitCode {
     block_on(annulus_kvctl::run_with_commit(args, COMMIT))
 }
@@ -148,7 +147,6 @@ fn parse() -> Result<Cli, ExitCode> {
 }
 
 /// Runs `annulus` with the process's command line.
-#[must_use]
 pub fn main() -> ExitCode {
     crate::out::checked(parse().map_or_else(|code| code, run))
 }

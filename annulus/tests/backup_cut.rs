@@ -49,7 +49,7 @@ fn has_copies(cluster: &Cluster) -> bool {
 
 /// Writes the keys 1, 2, 3, ..., each after the previous one is acknowledged. They hash to different shards.
 async fn count(client: &Client, acknowledged: &Cell<u64>) {
-    for number in 1.. {
+    for number in 1..u64::MAX {
         client.put(number.to_string(), "").deadline(READY).await.unwrap();
         acknowledged.set(number);
     }

@@ -112,7 +112,7 @@ async fn own_status(cluster: &Cluster, node: u16) -> v1::NodeStatus {
 /// Writes keys until dropped, and records them in `acknowledged`. Panics if a write fails.
 async fn write(client: &Client, acknowledged: &RefCell<Vec<u32>>) {
     let mut pace = tokio::time::interval(LOAD_INTERVAL);
-    for n in 0.. {
+    for n in 0..u32::MAX {
         pace.tick().await;
         client.put(format!("key-{n}"), format!("value-{n}")).deadline(TIMEOUT).await.unwrap();
         acknowledged.borrow_mut().push(n);

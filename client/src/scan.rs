@@ -271,14 +271,12 @@ impl Scan {
     }
 
     /// Returns the entries one by one. The stream ends after an error.
-    #[must_use]
     pub fn stream(self) -> BoxStream<'static, Result<ScanEntry, Error>> {
         let entries = |page: ScanPage| stream::iter(page.entries.into_iter().map(Ok));
         self.pages().map_ok(entries).try_flatten().boxed()
     }
 
     /// Returns the entries in pages, at least one. The stream ends after an error; continue with the last page's token.
-    #[must_use]
     pub fn pages(self) -> BoxStream<'static, Result<ScanPage, Error>> {
         if self.source.client.is_forwarding() {
             return self.pages_at_endpoint();

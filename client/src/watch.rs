@@ -142,7 +142,6 @@ impl Watcher {
     }
 
     /// Returns the events as a stream, which ends after an error. To save positions, use [`Watcher::next`] instead.
-    #[must_use]
     pub fn stream(self) -> BoxStream<'static, Result<WatchEvent, Error>> {
         let next = |mut watcher: Self| async { Ok(Some((watcher.next().await?, watcher))) };
         stream::try_unfold(self, next).boxed()

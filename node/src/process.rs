@@ -50,7 +50,7 @@ pub(crate) fn open_files() -> Option<u64> {
 #[cfg(target_os = "macos")]
 pub(crate) fn resident_bytes() -> Option<u64> {
     use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
-    let (mut system, pid) = (System::new(), Pid::from_u32(std::process::id()));
+    let (mut system, pid) = (System::new().ok()?, Pid::from_u32(std::process::id()));
     let memory = ProcessRefreshKind::nothing().with_memory();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
     Some(system.process(pid)?.memory())

@@ -110,7 +110,7 @@ impl HistoryHead {
             return Err(unreadable("invalid history head"));
         }
         let (trimmed, first) = (Revision(row.get_u64()), Revision(row.get_u64()));
-        let first = Some((first, row.get_u64())).filter(|_| first.0 != 0);
+        let first = (first.0 != 0).then_some((first, row.get_u64()));
         Ok(Self { trimmed, first, bytes: row.get_u64() })
     }
 }

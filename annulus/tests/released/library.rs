@@ -1,6 +1,8 @@
 //! A program written against the client library of release 0.1.1: every function, every field of an
 //! answer. It compiles and works unchanged with every later one; what a release adds gets a program beside it.
 
+#![expect(clippy::unneeded_wildcard_pattern, reason = "the patterns prove that the fields exist")]
+
 use std::time::Duration;
 
 use annulus_client::{

@@ -105,6 +105,10 @@ impl Marks {
     ///
     /// # Errors
     /// `NotReady` names the nodes that are slow, missing or of a release without marks.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the released error type is public, and marks are rare"
+    )]
     pub async fn take(&self) -> Result<Mark, MarkError> {
         let mut all = self.client.addresses_for(None);
         {
@@ -203,6 +207,10 @@ impl Marks {
         }
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "the released error type is public, and marks are rare"
+    )]
     async fn attempt(&self, coordinators: &Addresses) -> Result<Mark, MarkError> {
         let send = |channel, header, limits| -> ReplyFuture<_> {
             let request = timed(v1::MarkRequest { header: Some(header), hold_ms: 0 }, limits);

@@ -20,14 +20,12 @@ impl Client {
     ///
     /// The client's deadline applies to each request. The stream ends after an error, for example if a shard is
     /// unavailable, or with `Unimplemented` if a node runs 0.1.3 or older.
-    #[must_use]
     pub fn list_leases(&self) -> BoxStream<'static, Result<ListedLease, Error>> {
         self.list(String::new(), |page| page.leases)
     }
 
     /// Lists the keys that are attached to a lease, from all shards and in no particular order. It fails like
     /// [`Client::list_leases`], and with `Forbidden` if this client may not inspect the lease or read one of its keys.
-    #[must_use]
     pub fn lease_keys(&self, id: LeaseId) -> BoxStream<'static, Result<Bytes, Error>> {
         self.list(id.to_string(), |page| page.keys)
     }

@@ -36,8 +36,8 @@ impl RetryBudget {
     /// Pays for a retry, and returns whether the budget allowed it.
     pub(crate) fn withdraw(&self, now_us: u64) -> bool {
         let is_due = |last_us| (now_us >= last_us + FREE_RETRY_INTERVAL_US).then_some(now_us);
-        self.last_free_us.fetch_update(Relaxed, Relaxed, is_due).is_ok()
-            || self.balance.fetch_update(Relaxed, Relaxed, |it| it.checked_sub(RETRY_COST)).is_ok()
+        self.last_free_us.try_update(Relaxed, Relaxed, is_due).is_ok()
+            || self.balance.try_update(Relaxed, Relaxed, |it| it.checked_sub(RETRY_COST)).is_ok()
     }
 
     /// The backoff of a retry that the budget did not allow. It has jitter, so that calls do not return together, and

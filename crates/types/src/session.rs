@@ -172,12 +172,12 @@ impl SessionToken {
         }
         let cluster = body.get(1..).and_then(<[u8]>::split_first_chunk::<CLUSTER_BYTES>);
         let Some((cluster, shards)) = cluster else { return Err(BadSessionToken::CutShort) };
-        let pairs = shards.chunks_exact(SHARD_BYTES);
-        if !pairs.remainder().is_empty() {
+        let (pairs, []) = shards.as_chunks::<SHARD_BYTES>() else {
             return Err(BadSessionToken::CutShort);
-        }
+        };
         let mut seen: BTreeMap<ShardId, Revision> = BTreeMap::new();
-        for mut pair in pairs {
+        for pair in pairs {
+            let mut pair = pair.as_slice();
             let (shard, revision) = (ShardId(pair.get_u64()), Revision(pair.get_u64()));
             let ascends = seen.last_key_value().is_none_or(|(last, _)| *last < shard);
             if !ascends || revision == Revision(0) {

@@ -208,15 +208,11 @@ impl FenceState {
             VERSION_WITHOUT_INCARNATION => (UNKNOWN_INCARNATION, body),
             _ => return None,
         };
-        if !groups.len().is_multiple_of(GROUP_BYTES) {
-            return None;
-        }
+        let (rows, []) = groups.as_chunks::<GROUP_BYTES>() else { return None };
         let epoch = ManagerEpoch { era: u64::from_be_bytes(*era), incarnation };
         let mut state = Self { epoch, ..Self::default() };
-        for row in groups.chunks_exact(GROUP_BYTES) {
-            let mut numbers = row.chunks_exact(8).map(|number| {
-                number.iter().fold(0, |sum: u64, byte| (sum << 8) | u64::from(*byte))
-            });
+        for row in rows {
+            let mut numbers = row.as_chunks().0.iter().copied().map(u64::from_be_bytes);
             let mut next = || numbers.next().unwrap_or(0);
             let (group, era) = (GroupId(next()), next());
             let fence = Fence { epoch, term: next(), generation: next() };

@@ -31,7 +31,7 @@ const RELAPSE_WINDOW_MS: u64 = 1_800_000;
 /// The sync latency that a node reports, or `None` if it has not synced recently. A past stall does not count, but a
 /// sync that hangs does.
 pub(super) fn sync_us(sync: &v1::SyncLatency) -> Option<u64> {
-    Some(sync.typical_us.min(sync.latest_us).max(sync.pending_us)).filter(|_| *sync != IDLE)
+    (*sync != IDLE).then_some(sync.typical_us.min(sync.latest_us).max(sync.pending_us))
 }
 
 /// The cause that a heartbeat names. The manager recognises slow syncs by the lack of another cause. A hang comes

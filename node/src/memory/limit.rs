@@ -27,7 +27,7 @@ impl MemoryBudget {
     #[cfg(target_os = "macos")]
     #[must_use]
     pub fn limit() -> Option<(u64, &'static str)> {
-        let mut system = sysinfo::System::new();
+        let mut system = sysinfo::System::new().ok()?;
         system.refresh_memory();
         Some((system.total_memory(), MACHINE)).filter(|(bytes, _)| *bytes > 0)
     }

@@ -47,7 +47,7 @@ impl Series {
     /// Matches a finished refusal with a forwarded one. Subtracting two totals would let the counter fall for a moment.
     fn take_forwarded_overload(&self) -> bool {
         let take = |pending: u64| pending.checked_sub(1);
-        self.forwarded_overloads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        self.forwarded_overloads.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 }
 

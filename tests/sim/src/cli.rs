@@ -147,7 +147,6 @@ fn parse(argv: &[&str]) -> Option<Args> {
     })
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     let argv: Vec<String> = std::env::args().skip(1).collect();
     let argv: Vec<&str> = argv.iter().map(String::as_str).collect();

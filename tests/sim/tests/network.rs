@@ -1,7 +1,5 @@
 //! Tests of production nodes and clients over slow links and misdirected addresses, in simulated time.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap should fail the test")]
-
 mod broken_link;
 mod cluster;
 mod reachability;

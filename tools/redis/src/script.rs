@@ -46,7 +46,7 @@ impl Weighter<String, Bytes> for SourceSize {
 
 impl Scripts {
     pub fn new(env: Env) -> std::io::Result<Self> {
-        let cache = Mutex::new(Cache::with_weighter(1_024, SCRIPT_CACHE_BYTES as u64, SourceSize));
+        let cache = Mutex::new(Cache::with_weighter(SCRIPT_CACHE_BYTES as u64, SourceSize));
         let pool = ThreadPool::new("redis script", usize::MAX).with_stack_bytes(STACK_BYTES);
         pool.keep_one_thread()?;
         Ok(Self { env, cache, threads: Semaphore::new(SCRIPT_THREADS), pool })

@@ -103,7 +103,7 @@ impl Server {
     async fn serve_redis(self, listener: Arc<dyn Listener>, max_connections: usize) {
         let [slots, refusals] =
             [max_connections, MAX_BRIEF_CONNECTIONS].map(|count| Arc::new(Semaphore::new(count)));
-        for id in 1.. {
+        for id in 1..=i64::MAX {
             let (stream, remote) = accept(&*listener).await;
             let server = self.clone();
             let slot = Arc::clone(&slots).try_acquire_owned();

@@ -25,7 +25,8 @@ mod portable {
     use super::ProcessState;
 
     pub(in super::super) fn inspect(pid: u32) -> ProcessState {
-        let (mut system, pid) = (System::new(), Pid::from_u32(pid));
+        let (mut system, pid) =
+            (System::new().expect("Linux and macOS are supported"), Pid::from_u32(pid));
         let command = ProcessRefreshKind::nothing().with_cmd(UpdateKind::Always);
         system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, command);
         let process = system.process(pid).filter(|it| it.status() != ProcessStatus::Zombie);

@@ -64,7 +64,7 @@ impl Caller {
     /// Starts `rate` calls per second in `tasks`, until the future is dropped.
     pub async fn offer(self: &Arc<Self>, tasks: &Tasks, rate: f64) {
         let start = Instant::now();
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             let due = start + Duration::from_secs_f64(number as f64 / rate);
             let wait = due.saturating_duration_since(Instant::now());
             if wait.is_zero() {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use annulus_runtime::{Blocking, Clock, Disk as _, Random, Tasks};
+use annulus_runtime::{Blocking, Clock, Random, Tasks};
 use annulus_simulated::{SimDisk, SimWorld};
 use annulus_types::{ClusterId, NodeInfo};
 use annulus_wal::Position;

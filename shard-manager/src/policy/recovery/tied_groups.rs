@@ -43,7 +43,7 @@ pub(super) fn with_tied_groups(survey: Survey<'_>, mut lost: BTreeSet<u64>) -> B
         for &merge in &merges {
             let has_lost_source = merge.sources().iter().any(|id| lost.contains(id));
             if lost.contains(&merge.child) || (has_lost_source && is_forming(survey, merge)) {
-                let second = Some(merge.second).filter(|_| !carries_on(survey, merge));
+                let second = (!carries_on(survey, merge)).then_some(merge.second);
                 lost.extend([merge.first, merge.child].into_iter().chain(second));
             }
         }

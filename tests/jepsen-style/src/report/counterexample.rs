@@ -1,6 +1,6 @@
 //! Shows why a check failed: a diagram of operations that cannot be linearized, or the first few violations.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{duration, number};
 use crate::checkers::Violations;
@@ -14,7 +14,7 @@ const LEFT: usize = 250;
 const RIGHT: usize = 790;
 const ROW: usize = 30;
 
-pub(super) fn violations(Violations(all): &Violations) -> Markup {
+pub(super) fn violations(Violations(all): &Violations) -> Html {
     html! {
         ul.evidence { @for violation in all.iter().take(MAX_VIOLATIONS) { li { (violation) } } }
         @if all.len() > MAX_VIOLATIONS {
@@ -23,7 +23,7 @@ pub(super) fn violations(Violations(all): &Violations) -> Markup {
     }
 }
 
-pub(super) fn linearizability(example: &Counterexample) -> Markup {
+pub(super) fn linearizability(example: &Counterexample) -> Html {
     let core = example.operations.iter().take(MAX_OPERATIONS).map(|it| (it, "violation"));
     let mut shown: Vec<(&Operation, &str)> =
         core.chain(example.related.iter().map(|it| (it, "refused"))).collect();

@@ -1,6 +1,6 @@
 //! Lays out the HTML page: verdicts, counterexamples, the timeline, and then details.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::series::Summary;
 use super::{
@@ -11,7 +11,7 @@ use crate::workloads::Kind;
 /// Longer lists of faults start collapsed.
 const MAX_OPEN_FAULTS: usize = 24;
 
-pub(super) fn render(report: &Report) -> Markup {
+pub(super) fn render(report: &Report) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -20,7 +20,7 @@ pub(super) fn render(report: &Report) -> Markup {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
                 title { (report.headline()) " · Annulus harness" }
-                style { (PreEscaped(include_str!("style.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
             body {
                 header class=(if report.has_passed() { "passed" } else { "violated" }) {
@@ -79,7 +79,7 @@ fn guarantee(workload: Kind) -> &'static str {
     }
 }
 
-fn verdicts(report: &Report) -> Markup {
+fn verdicts(report: &Report) -> Html {
     let mut checks: Vec<&Check> = report.checks.iter().collect();
     checks.sort_by_key(|check| {
         (!check.verdict.is_violation(), matches!(check.verdict, Verdict::Passed(_)))
@@ -119,7 +119,7 @@ fn latency(summary: &Summary, percent: usize) -> String {
     summary.percentile_us(percent).map_or("–".to_owned(), duration)
 }
 
-fn evidence(check: &Check) -> Markup {
+fn evidence(check: &Check) -> Html {
     let name = check.workload.name();
     html! {
         section.counterexample id=(name) {
@@ -134,7 +134,7 @@ fn evidence(check: &Check) -> Markup {
     }
 }
 
-fn figures(report: &Report, availability: &Availability) -> Markup {
+fn figures(report: &Report, availability: &Availability) -> Html {
     let timings = report.checks.iter().flat_map(|check| &check.timings);
     let all = Summary::of(timings.filter(|timing| timing.completed_us < report.length_us));
     let outages = availability.outages.len() as u64;
@@ -154,7 +154,7 @@ fn figures(report: &Report, availability: &Availability) -> Markup {
     html! { .figures { @for (value, name) in figures { div { b { (value) } .hint { (name) } } } } }
 }
 
-fn faults(report: &Report, availability: &Availability) -> Markup {
+fn faults(report: &Report, availability: &Availability) -> Html {
     html! {
         section {
             h2 { "Faults" }

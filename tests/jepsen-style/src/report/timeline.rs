@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::series::{Summary, round_step, slices};
 use super::{Availability, Report, Verdict, duration, number};
@@ -45,7 +45,7 @@ impl Axis {
     }
 }
 
-pub(super) fn render(report: &Report, availability: &Availability) -> Markup {
+pub(super) fn render(report: &Report, availability: &Availability) -> Html {
     let axis = Axis { length_us: report.length_us.max(1) };
     let rows = rows(report, availability);
     let slices = slices(report.checks.iter().flat_map(|check| &check.timings), axis.length_us);
@@ -108,7 +108,7 @@ fn rows(report: &Report, availability: &Availability) -> Vec<Row> {
     rows
 }
 
-fn draw_row(row: &Row, axis: Axis) -> Markup {
+fn draw_row(row: &Row, axis: Axis) -> Html {
     let mut label: String = row.label.chars().take(MAX_LABEL_CHARS).collect();
     if label.len() < row.label.len() {
         label.push('…');
@@ -129,7 +129,7 @@ fn frame(
     title: &str,
     legend: [(&str, &str); 3],
     ticks: impl Iterator<Item = (f64, String)>,
-) -> Markup {
+) -> Html {
     html! {
         text.heading x=(LEFT) y="-12" { (title) }
         @for (index, (class, name)) in legend.into_iter().enumerate() {
@@ -150,7 +150,7 @@ fn slice_x(index: f64, slices: &[Summary]) -> f64 {
     LEFT + (RIGHT - LEFT) * index / slices.len() as f64
 }
 
-fn throughput(slices: &[Summary], axis: Axis) -> Markup {
+fn throughput(slices: &[Summary], axis: Axis) -> Html {
     // Each layer includes the ones in front of it.
     let layers = |slice: &Summary| {
         let counts = slice.counts;
@@ -178,7 +178,7 @@ fn throughput(slices: &[Summary], axis: Axis) -> Markup {
     }
 }
 
-fn latency(slices: &[Summary]) -> Markup {
+fn latency(slices: &[Summary]) -> Html {
     let all = |percent| slices.iter().filter_map(move |slice| slice.percentile_us(percent));
     let low = all(50).min().unwrap_or(1_000).max(1).ilog10();
     let high = all(100).max().unwrap_or(1_000).max(1).ilog10() + 1;

@@ -16,7 +16,7 @@ use super::text::Text;
 use super::title::{LineKind, RowForm, is_filled};
 use crate::record::{Emit, FIELD_NAMES, Fields, Notes, TEXT_MARK, oversized, quoted};
 
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The header must be within this many lines of the start.
 const MAX_TITLE_LINES: u64 = 100;
 /// Enough of a line above the header to see whether it has a key and a value.

@@ -92,10 +92,10 @@ fn holds_backup(root: &Path) -> bool {
 
 /// The type of what `link` stands for, if it is a visible name of a ConfigMap, Secret or other projected volume. Such a
 /// volume has its files in `..TIMESTAMP`, the link `..data` to that, and a link `NAME` to `..data/NAME` for each name.
-fn projected(link: &Path) -> Option<fs::FileType> {
+fn projected(link: &Path) -> Option<Kind> {
     let (dir, target) = (link.parent()?, Path::new(VOLUME_LINK).join(link.file_name()?));
     let is_projected = fs::read_link(link).ok()? == target && is_volume(dir);
-    Some(fs::symlink_metadata(dir.join(target)).ok().filter(|_| is_projected)?.file_type())
+    Some(fs::symlink_metadata(dir.join(target)).ok().filter(|_| is_projected)?.file_type().into())
 }
 
 fn is_volume(dir: &Path) -> bool {
@@ -109,6 +109,30 @@ fn is_volume_internal(entry: &DirEntry) -> bool {
     let name = entry.file_name().as_bytes();
     (name.starts_with(b"..2") || name.starts_with(VOLUME_LINK.as_bytes()))
         && entry.path().parent().is_some_and(is_volume)
+}
+
+/// The standard library and `walkdir` each have their own file type.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    File,
+    Dir,
+    Other,
+}
+
+impl Kind {
+    fn new(is_file: bool, is_dir: bool) -> Self {
+        match (is_file, is_dir) {
+            (true, _) => Self::File,
+            (_, true) => Self::Dir,
+            _ => Self::Other,
+        }
+    }
+}
+
+impl From<fs::FileType> for Kind {
+    fn from(kind: fs::FileType) -> Self {
+        Self::new(kind.is_file(), kind.is_dir())
+    }
 }
 
 struct Reader<'a, 'e> {
@@ -126,7 +150,8 @@ impl Reader<'_, '_> {
                 Failure::read(path, &error.into_io_error().unwrap_or(io::ErrorKind::Other.into()))
             })?;
             let relative = entry.path().strip_prefix(self.root).unwrap_or(entry.path());
-            if self.visit(relative, entry.file_type())? && entry.path_is_symlink() {
+            let kind = Kind::new(entry.file_type().is_file(), entry.file_type().is_dir());
+            if self.visit(relative, kind)? && entry.path_is_symlink() {
                 self.read_tree(entry.path())?;
             }
         }
@@ -155,7 +180,7 @@ impl Reader<'_, '_> {
             if !relative.as_os_str().is_empty() && !relative.starts_with(WORK_DIR) {
                 let metadata = fs::symlink_metadata(self.root.join(&relative));
                 let metadata = metadata.map_err(|error| io_error("read", place(), &error))?;
-                if self.visit(&relative, metadata.file_type())? {
+                if self.visit(&relative, metadata.file_type().into())? {
                     self.notes
                         .count("directories in --files-from, whose files count only if listed");
                 }
@@ -165,36 +190,36 @@ impl Reader<'_, '_> {
     }
 
     /// Emits a file's record. Returns whether the path is a directory.
-    fn visit(&mut self, relative: &Path, kind: fs::FileType) -> Result<bool, Failure> {
-        let target = kind.is_symlink().then(|| projected(&self.root.join(relative)));
+    fn visit(&mut self, relative: &Path, kind: Kind) -> Result<bool, Failure> {
+        let target = (kind == Kind::Other).then(|| projected(&self.root.join(relative)));
         let kind = target.flatten().unwrap_or(kind);
-        if kind.is_dir() && relative.ends_with(Path::new(WORK_DIR).join(META_DIR)) {
+        if kind == Kind::Dir && relative.ends_with(Path::new(WORK_DIR).join(META_DIR)) {
             self.notes.count(
                 "exports in subdirectories, whose metadata became keys (import each on its own)",
             );
         }
-        if kind.is_file() {
+        if kind == Kind::File {
             let record = read_record(self.root, self.meta.as_deref(), relative)
                 .map_err(|error| Failure::read(quoted_path(&self.root.join(relative)), &error))?;
             (self.emit)(record).map_err(|why| format!("{}: {why}", quoted_path(relative)))?;
-        } else if !kind.is_dir() {
+        } else if kind == Kind::Other {
             let name = relative.as_os_str().as_bytes();
             self.notes.skip("skipped symbolic links and special files", name);
         }
-        Ok(kind.is_dir())
+        Ok(kind == Kind::Dir)
     }
 }
 
 /// Lists everything below `root` except [`WORK_DIR`]. The entries are not sorted, because that would hold a whole
 /// directory in memory.
-pub fn walk(root: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
+pub fn walk(root: &Path) -> impl Iterator<Item = Result<DirEntry, walkdir::Error>> {
     walk_if(root, |_| true)
 }
 
 fn walk_if(
     root: &Path,
     is_wanted: fn(&DirEntry) -> bool,
-) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
+) -> impl Iterator<Item = Result<DirEntry, walkdir::Error>> {
     let entries = WalkDir::new(root).min_depth(1).max_open(MAX_OPEN_DIRS).into_iter();
     entries.filter_entry(move |it| {
         is_wanted(it) && (it.depth() > 1 || it.file_name() != WORK_DIR || !it.path().is_dir())

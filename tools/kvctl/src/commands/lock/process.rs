@@ -217,7 +217,10 @@ impl Running {
     /// The command's processes, and its daemons. A nested `kvctl lock` passes signals on by itself, so its supervisor
     /// and command are listed only `with_nested`.
     fn processes(&self, with_nested: bool) -> (Vec<Pid>, Vec<Pid>) {
-        let (mut system, basics) = (System::new(), ProcessRefreshKind::nothing().without_tasks());
+        let (mut system, basics) = (
+            System::new().expect("Linux and macOS are supported"),
+            ProcessRefreshKind::nothing().without_tasks(),
+        );
         system.refresh_processes_specifics(ProcessesToUpdate::All, true, basics);
         let mut others: Vec<_> =
             system.processes().iter().filter_map(|(pid, it)| Some((*pid, it.parent()?))).collect();

@@ -50,7 +50,8 @@ async fn new_backups_are_private() {
     let _claim = dest.begin(&id(1)).await.unwrap();
     store(&dest, 1).await;
     let created = walkdir::WalkDir::new(top.path().join("a")).into_iter();
-    let modes = created.map(|it| it.unwrap().metadata().unwrap().permissions().mode() & 0o777);
+    let modes =
+        created.map(|it| it.unwrap().path().metadata().unwrap().permissions().mode() & 0o777);
     assert_eq!(modes.collect::<Vec<_>>(), [0o700, 0o700, 0o700, 0o600, 0o600, 0o600]);
 }
 
