@@ -286,7 +286,7 @@ async fn attempt(
             .await
             .map_err(|_| Error::unknown(ErrorKind::NotReady { reason: no_answer(endpoints) }))??,
     };
-    if !created.now && endpoints.len() > 1 {
+    if !created.now {
         Box::pin(check_existing(env, endpoints)).await?;
     }
     if settings.auth && !created.now {

@@ -40,7 +40,13 @@ impl Survey {
     /// Fails if the builder's settings are invalid.
     pub async fn take(builder: Builder) -> Result<Self, Error> {
         let client = builder.connect_lazily()?;
-        let endpoints: BTreeSet<String> = client.endpoints().into_iter().collect();
+        let mut endpoints: BTreeSet<String> = client.endpoints().into_iter().collect();
+        if let [name] = &client.endpoints()[..]
+            && let records = client.channels().look_up(name).await
+            && !records.is_empty()
+        {
+            endpoints = records.into_iter().collect();
+        }
         let replies =
             join_all(endpoints.iter().map(|addr| Box::pin(table_at(&client, addr)))).await;
         let mut survey = Self::default();

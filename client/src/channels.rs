@@ -208,7 +208,8 @@ impl Channels {
             }
             self.forget(addr, id);
             if needs_tls(&status) {
-                self.dialer.tls_failures.lock().insert(addr.to_owned(), TLS_REQUIRED.to_owned());
+                let name = annulus_runtime::names::unpinned(addr).to_owned();
+                self.dialer.tls_failures.lock().insert(name, TLS_REQUIRED.to_owned());
                 return Err(Failure::Unreachable(format!("{addr}: {TLS_REQUIRED}")));
             }
             if !was_not_sent(&status) {
@@ -334,9 +335,9 @@ impl Channels {
         Ok(connection.identity.clone().await?.cluster)
     }
 
-    /// Waits until the name in `addr` is resolved, or its lookup has failed.
-    pub(crate) async fn look_up(&self, addr: &str) {
-        self.dialer.network.look_up(addr).await;
+    /// See [`annulus_runtime::Network::look_up`].
+    pub(crate) async fn look_up(&self, addr: &str) -> Vec<String> {
+        self.dialer.network.look_up(addr).await
     }
 
     /// Makes the next call to `addr` open a new connection. Calls in flight continue.

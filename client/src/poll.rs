@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_runtime::names::unpinned;
 use annulus_types::{ClusterId, NodeInfo};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
@@ -29,6 +30,11 @@ pub fn disagreement(answers: &[(&str, ClusterId)]) -> Option<String> {
     }
     let claims = answers.iter().map(|(addr, cluster)| format!("{addr} is in cluster {cluster}"));
     Some(describe(claims.collect()))
+}
+
+/// Whether connecting to `addr` takes a lookup.
+fn is_name(addr: &str) -> bool {
+    addr.parse::<SocketAddr>().is_err() && unpinned(addr) == addr
 }
 
 fn describe(mut claims: Vec<String>) -> String {
@@ -128,7 +134,7 @@ impl Poll {
         until = until.max(self.started + SECOND_ANSWER_WAIT.min(longest_wait));
         let mut pending = FuturesUnordered::new();
         for addr in self.endpoints.iter().filter(|addr| *addr != source) {
-            let awaits_lookup = !is_advertised(source) && addr.parse::<SocketAddr>().is_err();
+            let awaits_lookup = !is_advertised(source) && is_name(addr);
             pending.push(self.ask(addr, cluster, until, awaits_lookup));
         }
         let mut answers = vec![(source, cluster)];

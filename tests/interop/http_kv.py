@@ -340,6 +340,10 @@ def losing_replies(node_port: int, lost: list[int]) -> Iterator[int]:
     """Passes requests to a node, but closes the connection instead of answering. Logs the statuses of puts."""
 
     class Handler(BaseHTTPRequestHandler):
+        def do_HEAD(self) -> None:
+            """Passes the readiness check of nginx."""
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+
         def answer(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0))) or None
             status = call(node_port, self.command, self.path, body, dict(self.headers))[0].status

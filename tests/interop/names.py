@@ -90,11 +90,12 @@ class Cluster:
         self.addresses[node] = address
         self.names.records[self.host(node)] = [address]
 
-    def start(self, node: int) -> None:
+    def start(self, node: int, join: str | None = None) -> None:
         address, host = self.addresses[node], self.host(node)
         args = [self.annulus, "start", f"--node-id={node}", f"--data-dir={host}", "--insecure", "--http-kv"]
         args += [f"--listen={address}:{CLIENT}", f"--peer-listen={address}:{PEER}", f"--http-listen={address}:{HTTP}"]
-        args += [f"--advertise={host}:{CLIENT}", f"--peer-advertise={host}:{PEER}", f"--join={self.hosts(PEER)}"]
+        args += [f"--advertise={host}:{CLIENT}", f"--peer-advertise={host}:{PEER}"]
+        args.append(f"--join={join or self.hosts(PEER)}")
         self.processes[node] = spawn(host, args, self.cleanup)
 
     def stop(self, node: int) -> None:
@@ -202,6 +203,19 @@ def slow_clients(options: argparse.Namespace, cleanup: ExitStack) -> None:
         wait_until("the Python client finds spare endpoints", lambda: client._inner._cluster.endpoints.spares)
 
 
+def expect_python_refusal(endpoints: str, claim: str) -> None:
+    async def connect_async() -> None:
+        await sdk().aio.connect(endpoints)
+
+    for connect in lambda: sdk().connect(endpoints), lambda: asyncio.run(connect_async()):
+        try:
+            connect()
+        except sdk().Unavailable as error:
+            assert claim in str(error), error
+        else:
+            raise AssertionError("the Python client has connected")
+
+
 def stale_record(options: argparse.Namespace, cleanup: ExitStack) -> None:
     """New programs wait while one name leads to another cluster, even if the other lookups are slow."""
     names = Names(cleanup)
@@ -221,17 +235,7 @@ def stale_record(options: argparse.Namespace, cleanup: ExitStack) -> None:
     spawn("backup", [options.annulus, "kvctl", f"--endpoints={endpoints}", "backup", "--follow", "backups"], cleanup)
     refused = attempt(options.annulus, "kvctl", f"--endpoints={endpoints}", "put", "key", "1")
     assert refused.returncode == 3 and claim in refused.stderr, refused.stderr
-
-    async def connect_async() -> None:
-        await sdk().aio.connect(endpoints)
-
-    for connect in lambda: sdk().connect(endpoints), lambda: asyncio.run(connect_async()):
-        try:
-            connect()
-        except sdk().Unavailable as error:
-            assert claim in str(error), error
-        else:
-            raise AssertionError("the Python client has connected")
+    expect_python_refusal(endpoints, claim)
     wait_until("the gateway and the backup wait", lambda: logged("gateway", claim) and logged("backup", claim))
     wait_until("the new node waits", lambda: other.id in http(shop.addresses[4], "/readyz")[1])
     assert not redis_set("early")
@@ -243,6 +247,38 @@ def stale_record(options: argparse.Namespace, cleanup: ExitStack) -> None:
     assert shop.kvctl("get", "redis/0/order").returncode == 0
     assert shop.host(4) in shop.kvctl("nodes").stdout
     assert shop.host(4) not in other.kvctl("nodes").stdout
+
+
+def several_records(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """The records of one name must agree, and a frozen node among them is skipped."""
+    names = Names(cleanup)
+    shop = Cluster(options.annulus, names, "shop", 10, 3, cleanup)
+    other = Cluster(options.annulus, names, "other", 20, 1, cleanup)
+    names.records["all.test"] = [other.addresses[1], *shop.addresses.values()]
+    own_records, endpoint = list(shop.addresses.values()), f"all.test:{CLIENT}"
+    claim = f"#{other.addresses[1]} is in cluster {other.id}"
+    put = [options.annulus, "kvctl", f"--endpoints={endpoint}", "put", "key", "1"]
+
+    shop.place(4, f"{SUBNET}.14")
+    shop.start(4, join=f"all.test:{PEER}")
+    start_gateway(shop, endpoint)
+    refused = attempt(*put)
+    assert refused.returncode == 3 and claim in refused.stderr, refused.stderr
+    expect_python_refusal(endpoint, claim)
+    wait_until("the gateway waits", lambda: logged("gateway", claim))
+    wait_until("the new node waits", lambda: claim in http(shop.addresses[4], "/readyz")[1])
+
+    names.records["all.test"] = own_records
+    shop.wait_until_serving(4)
+    wait_until("the gateway serves", lambda: redis_set("order"), RECOVERY_LIMIT_S)
+    assert shop.kvctl("get", "redis/0/order").returncode == 0
+    assert shop.host(4) not in other.kvctl("nodes").stdout
+
+    shop.processes[1].send_signal(signal.SIGSTOP)
+    cleanup.callback(shop.processes[1].send_signal, signal.SIGCONT)
+    run(*put, "--timeout=20s")
+    with sdk().connect(endpoint, timeout=20) as client:
+        assert client.get("key")
 
 
 def later_takeover(options: argparse.Namespace, cleanup: ExitStack) -> None:
@@ -281,7 +317,7 @@ def later_takeover(options: argparse.Namespace, cleanup: ExitStack) -> None:
 
 def main() -> None:
     require("unshare", "ip")
-    checks = [slow_nodes, no_name_server, slow_clients, stale_record, later_takeover]
+    checks = [slow_nodes, no_name_server, slow_clients, stale_record, several_records, later_takeover]
     parts = {check.__name__: private_part(check.__name__, check) for check in checks}
     options = parse_options(argparse.ArgumentParser(description=__doc__), parts)
     if is_private():

@@ -55,11 +55,12 @@ def test_a_single_answer_under_another_name_waits_for_slow_lookups(
 ) -> None:
     resolved, is_hanging = threading.Event(), True
 
-    def look_up(*_: object) -> None:
+    def look_up(*_: object) -> list[object]:
         if is_hanging:
             resolved.wait(PATIENCE)
         time.sleep(1)
         resolved.set()
+        return []
 
     def delay(forward: Forward) -> bytes:
         resolved.wait(PATIENCE)

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use annulus_proto::metadata::NODE_AGENT;
+use annulus_runtime::names::unpinned;
 use annulus_runtime::{Network, Stream};
 use annulus_tls::{TLS_REQUIRED_HEADER, handshake_failure};
 use annulus_types::limits::CLIENT_WINDOW_BYTES;
@@ -42,7 +43,7 @@ impl Dialer {
         match timeout(CONNECT_TIMEOUT, Box::pin(self.channel(addr))).await {
             Ok(made) => {
                 let cause = made.as_ref().err().and_then(|error| handshake_failure(&**error));
-                let mut failures = self.tls_failures.lock();
+                let (addr, mut failures) = (unpinned(addr), self.tls_failures.lock());
                 match cause.map(ToString::to_string) {
                     Some(cause) if failures.get(addr) == Some(&cause) => {}
                     Some(cause) => {
@@ -63,7 +64,7 @@ impl Dialer {
         addr: &str,
     ) -> Result<(Channel, Arc<Traffic>), Box<dyn StdError + Send + Sync>> {
         // HTTP/2 adaptive flow control costs pings and gains nothing for messages of up to 1 MiB.
-        let mut endpoint = Endpoint::from_shared(format!("http://{addr}"))?
+        let mut endpoint = Endpoint::from_shared(format!("http://{}", unpinned(addr)))?
             .http2_adaptive_window(false)
             .initial_stream_window_size(CLIENT_WINDOW_BYTES)
             .initial_connection_window_size(CLIENT_WINDOW_BYTES);

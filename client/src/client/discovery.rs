@@ -23,6 +23,8 @@ use crate::routes::RouteCache;
 const ROUTES_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for newer routes when the cached ones may still work.
 const MAX_REFRESH_WAIT: Duration = Duration::from_millis(500);
+/// A few records of a name are enough to contradict an outdated one.
+const MAX_POLLED_RECORDS: usize = 8;
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Client {
@@ -176,12 +178,13 @@ impl Inner {
         timeout_at(deadline, replied).await.map_err(|_| late())?.map_err(|_| late())?
     }
 
-    /// Whether the endpoints have yet to agree on a cluster. A node's own client uses only verified addresses.
+    /// Whether the client has yet to choose its cluster. A node's own client uses only verified addresses.
+    fn is_unbound(&self) -> bool {
+        self.channels.cluster.get().is_none() && !self.cache.lock().is_forwarder()
+    }
+
     fn needs_agreement(&self) -> bool {
-        let cache = self.cache.lock();
-        self.channels.cluster.get().is_none()
-            && cache.endpoints().len() > 1
-            && !cache.is_forwarder()
+        self.is_unbound() && self.cache.lock().endpoints().len() > 1
     }
 
     pub(super) fn start_poll(&self) -> Option<Poll> {
@@ -225,9 +228,20 @@ impl Inner {
         let (channels, cache) = (Arc::clone(&self.channels), Arc::clone(&self.cache));
         let now_us = self.now_us();
         cache.lock().start_refresh(now_us);
-        let sources = self.sources();
-        let poll = self.start_poll();
+        let (mut sources, mut poll) = (self.sources(), self.start_poll());
+        let (is_unbound, client_deadline, doubt) =
+            (self.is_unbound(), self.deadline, self.doubt.clone());
         Box::pin(async move {
+            // The records of a single name are the list.
+            if is_unbound
+                && let [name] = &sources[..]
+                && let Ok(records) = tokio::time::timeout(limit, channels.look_up(name)).await
+                && !records.is_empty()
+            {
+                let polled = &records[..records.len().min(MAX_POLLED_RECORDS)];
+                poll = Some(Poll::start(&channels, polled, client_deadline, doubt));
+                sources = records;
+            }
             let (deadline, header, channels, cache) = (&deadline, &header, &channels, &cache);
             let asked = first_reply(&sources, |addr| async move {
                 let limits = deadline.limits(ROUTES_WORK_TIMEOUT).patient();

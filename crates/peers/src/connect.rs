@@ -34,13 +34,14 @@ impl tower_service::Service<Uri> for Connector {
 /// # Errors
 /// Fails if the address is malformed or unreachable.
 pub async fn channel(env: &Env, addr: &str) -> Result<Channel, tonic::transport::Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-        // The HTTP/2 flow control windows fit several 256 KiB frames. They are fixed because the probes of adaptive
-        // flow control compete with heartbeats.
-        .initial_stream_window_size(4 * 1024 * 1024)
-        .initial_connection_window_size(8 * 1024 * 1024)
-        .user_agent(annulus_proto::metadata::NODE_AGENT)?
-        .tcp_nodelay(true);
+    let endpoint =
+        Endpoint::from_shared(format!("http://{}", annulus_runtime::names::unpinned(addr)))?
+            // The HTTP/2 flow control windows fit several 256 KiB frames. They are fixed because the probes of adaptive
+            // flow control compete with heartbeats.
+            .initial_stream_window_size(4 * 1024 * 1024)
+            .initial_connection_window_size(8 * 1024 * 1024)
+            .user_agent(annulus_proto::metadata::NODE_AGENT)?
+            .tcp_nodelay(true);
     let connector = Connector { network: Arc::clone(&env.network), addr: Arc::from(addr) };
     endpoint.connect_with_connector(connector).await
 }

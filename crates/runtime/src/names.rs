@@ -65,6 +65,13 @@ pub fn timeout_cause(addr: &str) -> String {
     format!(" (looking up its name has taken {seconds:.1} s; check the name servers)")
 }
 
+/// Removes the suffix of a *pinned* address, `host:port#ip`, which leads to one record of a name. TLS still verifies
+/// the name.
+#[must_use]
+pub fn unpinned(addr: &str) -> &str {
+    addr.split_once('#').map_or(addr, |(name, _)| name)
+}
+
 /// The addresses of a name, with any port.
 type Answer = Result<Vec<SocketAddr>, Arc<io::Error>>;
 type Query = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -183,8 +190,9 @@ impl Resolver {
             return Ok(literal(addr));
         }
         let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "expected host:port");
-        let (host, port) = addr.rsplit_once(':').ok_or_else(invalid)?;
+        let (host, port) = unpinned(addr).rsplit_once(':').ok_or_else(invalid)?;
         let port = port.parse().map_err(|_| invalid())?;
+        let host = addr.split_once('#').map_or(host, |(_, ip)| ip);
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Ok(literal(SocketAddr::new(ip, port)));
         }
@@ -207,6 +215,22 @@ impl Resolver {
             Err(_) => (with_port(earlier, port), Some(pending)),
         };
         Ok(Resolved { addrs, hold: Some(hold), newer })
+    }
+
+    /// See [`crate::Network::look_up`].
+    pub(crate) async fn records(self: &Arc<Self>, addr: &str) -> Vec<String> {
+        let mut ips = Vec::new();
+        for found in self.resolve(addr).await.map(|it| it.addrs).unwrap_or_default() {
+            if !ips.contains(&found.ip()) {
+                ips.push(found.ip());
+            }
+        }
+        // One host can have an address of each IP version.
+        let ipv4_count = ips.iter().filter(|ip| ip.is_ipv4()).count();
+        if ipv4_count <= 1 && ips.len() - ipv4_count <= 1 {
+            return Vec::new();
+        }
+        ips.iter().map(|ip| format!("{addr}#{ip}")).collect()
     }
 
     fn add_thread_if_needed(self: &Arc<Self>) {

@@ -40,10 +40,13 @@ pub trait Network: Send + Sync + Debug {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>>;
     /// Connects to `addr` (`host:port`). Dropping the future cancels the attempt.
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
-    /// Waits until the host in `addr` is resolved or its lookup has failed, which `connect` then reports. Call it before
-    /// a timeout starts, if there is only one attempt to connect.
-    fn look_up<'a>(&'a self, _addr: &'a str) -> BoxFuture<'a, ()> {
-        Box::pin(async {})
+    /// Waits until the host in `addr` is resolved or its lookup has failed, which `connect` then reports. Call it
+    /// before a timeout starts, if there is only one attempt to connect.
+    ///
+    /// If the name stands for several hosts, returns a [pinned](names::unpinned) address for each. Otherwise the
+    /// result is empty.
+    fn look_up<'a>(&'a self, _addr: &'a str) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async { Vec::new() })
     }
 }
 
@@ -125,8 +128,8 @@ impl Network for RealNetwork {
         Box::pin(connect(&names::SYSTEM, addr))
     }
 
-    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
-        Box::pin(async move { drop(names::SYSTEM.resolve(addr).await) })
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(names::SYSTEM.records(addr))
     }
 }
 

@@ -183,7 +183,7 @@ impl Network for ClientNetwork {
         })
     }
 
-    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Vec<String>> {
         self.network.look_up(addr)
     }
 }

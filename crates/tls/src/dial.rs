@@ -51,6 +51,7 @@ pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Returns the name to verify for `host:port`.
 pub(crate) fn name_of(addr: &str) -> Result<ServerName<'static>, TlsError> {
+    let addr = annulus_runtime::names::unpinned(addr);
     server_name(addr.rsplit_once(':').map_or(addr, |(host, _)| host))
 }
 

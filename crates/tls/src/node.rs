@@ -358,7 +358,7 @@ impl Network for PeerNetwork {
         )
     }
 
-    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Vec<String>> {
         self.network.look_up(addr)
     }
 }

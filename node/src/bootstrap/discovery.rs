@@ -12,6 +12,7 @@ use annulus_proto::v1::routes_client::RoutesClient;
 use annulus_runtime::{Env, names};
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, NodeInfo, RoutingTable};
+use futures_util::future::join_all;
 use tonic::transport::Channel;
 
 use super::choice::{Choice, ClusterChooser};
@@ -66,7 +67,24 @@ async fn describe_join_list(local: &Local) -> Vec<(&str, Result<v1::DescribeRepl
         local.env.network.look_up(addr).await;
         (addr.as_str(), describe(&local.env, addr).await)
     });
-    futures_util::future::join_all(requests).await
+    join_all(requests).await
+}
+
+/// Like [`describe_join_list`], but asks every record of a name that has several.
+async fn describe_records(local: &Local) -> Vec<(String, Result<v1::DescribeReply, Error>)> {
+    let others = local.options.join.iter().filter(|addr| **addr != local.info.peer_addr);
+    let requests = others.map(|addr| async move {
+        let mut records = local.env.network.look_up(addr).await;
+        if records.is_empty() {
+            records.push(addr.clone());
+        }
+        let requests = records.into_iter().map(|record| async move {
+            let response = describe(&local.env, &record).await;
+            (record, response)
+        });
+        join_all(requests).await
+    });
+    join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Describes the other nodes in the join list. The error names every node that does not answer or already has a
@@ -121,13 +139,13 @@ pub(crate) async fn find_cluster_to_join(
     let responses = tokio::select! {
         biased;
         _ = local.env.tasks.stop_requested() => return Ok(None),
-        responses = describe_join_list(local) => responses,
+        responses = describe_records(local) => responses,
     };
     let (mut replies, mut reasons) = (Vec::new(), Vec::new());
-    for (addr, response) in responses {
+    for (addr, response) in &responses {
         match response {
-            Ok(reply) => replies.push((addr, reply)),
-            Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => reasons.push(reason),
+            Ok(reply) => replies.push((addr.as_str(), reply.clone())),
+            Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => reasons.push(reason.clone()),
             Err(error) => reasons.push(error.to_string()),
         }
     }

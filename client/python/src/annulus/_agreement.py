@@ -25,13 +25,18 @@ from ._runtime import Runtime, now
 SECOND_ANSWER_WAIT_S = 1.0
 _OTHER_ANSWERS_WAIT_S = 0.25
 _CLOSE_WAIT_S = 0.5
+# A few records of a name are enough to contradict an outdated one.
+_MAX_POLLED_RECORDS = 8
 
 
 def _host(address: str) -> str:
     return address.rpartition(":")[0].strip("[]")
 
 
-def _is_name(address: str) -> bool:
+def is_name(address: str) -> bool:
+    """Whether connecting to `address` asks a name server."""
+    if "#" in address:
+        return False
     try:
         ipaddress.ip_address(_host(address))
     except ValueError:
@@ -39,9 +44,17 @@ def _is_name(address: str) -> bool:
     return False
 
 
-async def _resolve(address: str, _: Runtime) -> None:
-    with suppress(OSError, UnicodeError):
-        socket.getaddrinfo(_host(address), None)
+async def _resolve(address: str, _: Runtime) -> list[str]:
+    """If the name stands for several hosts, returns `host:port#ip` for each."""
+    try:
+        ips = list(dict.fromkeys(str(it[4][0]) for it in socket.getaddrinfo(_host(address), None)))
+    except (OSError, UnicodeError):
+        return []
+    # One host can have an address of each IP version.
+    ipv6_count = sum(":" in ip for ip in ips)
+    if ipv6_count <= 1 and len(ips) - ipv6_count <= 1:
+        return []
+    return [f"{address}#{ip}" for ip in ips[:_MAX_POLLED_RECORDS]]
 
 
 class _Probe:
@@ -66,6 +79,17 @@ class Poll:
         self._started, self._deadline = now(), deadline
         self._probes: dict[str, _Probe] = {}
         self._changed = runtime.signal()
+        self._records: list[str] = []
+        self._has_records = runtime.signal()
+        if len(self._addresses) == 1 and is_name(addresses[0]):
+            # The records of a single name are the list.
+            with suppress(RuntimeError):
+                runtime.start(self._find_records, self._has_records.set)
+                return
+        self._has_records.set()
+
+    async def _find_records(self) -> None:
+        self._records = await self._runtime.in_thread(partial(_resolve, self._addresses[0]))
 
     async def ask_all_but(self, source: str) -> None:
         """Probes the endpoints that have neither an answer nor a probe in progress."""
@@ -112,12 +136,21 @@ class Poll:
             probe.is_resolving = False
             self._changed.set()
 
+        async def resolve() -> None:
+            await self._runtime.in_thread(partial(_resolve, address))
+
         probe.is_resolving = True
-        self._runtime.start(partial(self._runtime.in_thread, partial(_resolve, address)), end)
+        self._runtime.start(resolve, end)
 
     async def contradiction(self, source: str, table: pb.RoutingTable) -> str | None:
         """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
         cluster, members = table.cluster_id, {node.addr for node in table.nodes}
+        # gRPC has its own resolver, which may be quicker.
+        await self._has_records.wait((self._deadline - now()) / 2)
+        # The source is one of the records, and so answers twice.
+        single = 2 if self._records else 1
+        if self._records:
+            self._addresses, self._started = self._records, now()
         await self.ask_all_but(source)
         scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
         second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + _OTHER_ANSWERS_WAIT_S * scale)
@@ -128,7 +161,7 @@ class Poll:
             is_complete = all(probe.has_ended for probe in others.values())
             answers = {source: cluster} | {address: it.cluster for address, it in others.items() if it.cluster}
             is_unanimous = len(set(answers.values())) == 1
-            is_confirmed = is_unanimous and len(answers) > 1
+            is_confirmed = is_unanimous and len(answers) > single
             until = self._started + _OTHER_ANSWERS_WAIT_S * scale if is_confirmed else second_until
             silent = {address: it for address, it in others.items() if not it.has_ended and len(answers) == 1}
             if any(probe.is_resolving for probe in silent.values()):
@@ -137,7 +170,7 @@ class Poll:
                 second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
             elif not is_complete and now() < until:
                 await changed.wait(until - now())
-            elif awaits_lookups and (names := [address for address in silent if _is_name(address)]):
+            elif awaits_lookups and (names := [address for address in silent if is_name(address)]):
                 # An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
                 awaits_lookups = False
                 second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
@@ -150,7 +183,7 @@ class Poll:
         refusing = [address for address, probe in others.items() if probe.is_refused and address not in members]
         # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal, and
         # so does membership, because a node that is cut off may not know the newest users.
-        if len(answers) == 1 and refusing:
+        if len(answers) <= single and refusing:
             claims += [f"{address} refuses the credentials" for address in refusing]
         elif is_unanimous:
             return None

@@ -8,7 +8,7 @@ Invariants:
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from ._errors import BadRequest, invalid
 from ._runtime import Runtime
 
 File = str | os.PathLike[str]
-Options = list[tuple[str, int]]
+Options = Sequence[tuple[str, int | str]]
 
 BOM = "\ufeff"
 TEST_ENDPOINTS: set[str] = set()
@@ -66,13 +66,19 @@ class Tls:
 
 
 class Channel:
-    """A connection to one address, made on first use."""
+    """A connection to one address, made on first use. `host:port#ip` leads to one record of a name."""
 
     def __init__(self, runtime: Runtime, tls: Tls | None, options: Options, address: str) -> None:
         self.users: set[object] = set()
         self.runtime, self._tls, self._options, self._address = runtime, tls, options, address
         self._files = tls.load() if tls else None
-        target = f"dns:///{address}"
+        name, _, ip = address.partition("#")
+        target = f"dns:///{name}"
+        if ip:
+            port = name.rpartition(":")[2]
+            target = f"ipv6:[{ip}]:{port}" if ":" in ip else f"ipv4:{ip}:{port}"
+            # TLS verifies this name.
+            options = [*options, ("grpc.default_authority", name)]
         if address in TEST_ENDPOINTS:
             options = [*options, ("grpc.enable_http_proxy", 0)]
         secure = grpc.ssl_channel_credentials(*self._files) if self._files else None

@@ -22,7 +22,7 @@ import grpc
 from google.protobuf.message import Message
 
 from . import _pb as pb
-from ._agreement import SECOND_ANSWER_WAIT_S, Poll
+from ._agreement import SECOND_ANSWER_WAIT_S, Poll, is_name
 from ._channel import BOM, Channel, File, Tls
 from ._discovery import Discovery
 from ._endpoints import OPTIONS, Endpoint, Endpoints, Use
@@ -179,7 +179,7 @@ class Cluster:
         addresses = [it.address for it in self.endpoints.given]
         while True:
             self.check_open()
-            metadata = self._bearer.metadata() if len(addresses) > 1 else ()
+            metadata = self._bearer.metadata() if len(addresses) > 1 or is_name(addresses[0]) else ()
             poll = Poll(self.runtime, self._tls, addresses, metadata, retry.deadline)
             try:
                 # The other lookups and handshakes overlap with the call.

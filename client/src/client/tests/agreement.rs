@@ -2,7 +2,7 @@
 
 use tokio::time::{Instant, sleep};
 
-use super::cluster::CLUSTER;
+use super::cluster::{ALL_NODES, CLUSTER};
 use super::*;
 use crate::agreement::connect_when_agreed;
 
@@ -100,6 +100,20 @@ async fn endpoints_of_two_clusters_are_refused_in_any_order() {
             assert!(error.to_string().contains(&claim), "{error}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_of_a_single_name_must_agree_and_a_frozen_one_is_skipped() {
+    let (own, other) = two_clusters();
+    let builder = Client::builder().endpoints([ALL_NODES]).env(own.env.clone());
+    own.redirect(1, &other);
+    let error = builder.clone().connect().await.unwrap_err();
+    assert!(error.to_string().contains(&format!("{ALL_NODES}#1 is in cluster {OTHER}")), "{error}");
+
+    let (_paused, start) = (own.pause_at(1), Instant::now());
+    let client = builder.connect().await.unwrap();
+    assert_eq!(client.put("k", "v").await.unwrap().receipt.node, NodeId(2));
+    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,6 +21,9 @@ use super::super::*;
 use super::fake::{Action, Node, NodeState};
 use super::shard::Shard;
 
+/// A name with a record for each node.
+pub(super) const ALL_NODES: &str = "all:7400";
+
 /// A fake network. Addresses that are not in the map refuse connections.
 #[derive(Debug, Default)]
 struct FakeNetwork(
@@ -38,19 +41,25 @@ impl Network for FakeNetwork {
         Box::pin(async move {
             self.look_up(addr).await;
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-            let node = self.0.lock().get(addr).cloned().ok_or_else(refused)?;
+            let addr = match addr.strip_prefix(ALL_NODES) {
+                Some(pin) => self::addr(pin.trim_start_matches('#').parse().unwrap_or(1)),
+                None => addr.to_owned(),
+            };
+            let node = self.0.lock().get(&addr).cloned().ok_or_else(refused)?;
             let (near, far) = tokio::io::duplex(64 * 1024);
             node.send(far).await.map_err(|_| refused())?;
             Ok(Box::new(near) as Stream)
         })
     }
 
-    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, ()> {
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Vec<String>> {
         let end = self.1.lock().get(addr).copied();
         Box::pin(async move {
             if let Some(end) = end {
                 tokio::time::sleep_until(end).await;
             }
+            let ids = (1..=3).filter(|_| addr == ALL_NODES);
+            ids.map(|id| format!("{addr}#{id}")).collect()
         })
     }
 }

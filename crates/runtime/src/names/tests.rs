@@ -147,3 +147,19 @@ async fn ip_addresses_need_no_lookup() {
     }
     assert_eq!(server.queries.load(Ordering::Relaxed), 0);
 }
+
+#[tokio::test]
+async fn name_of_several_hosts_has_a_pinned_address_for_each() {
+    let resolver = Resolver::new(|host| {
+        let ips = ["::1", "127.0.0.1", "127.0.0.1", "127.0.0.2"];
+        let count = if host == "all" { 4 } else { 3 };
+        Ok(ips[..count].iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).collect())
+    });
+    assert!(resolver.records("one:7400").await.is_empty());
+    let records = resolver.records("all:7400").await;
+    assert_eq!(records, ["all:7400#::1", "all:7400#127.0.0.1", "all:7400#127.0.0.2"]);
+    for (record, addr) in records.iter().zip(["[::1]:7400", "127.0.0.1:7400", "127.0.0.2:7400"]) {
+        assert_eq!(unpinned(record), "all:7400");
+        assert_eq!(resolver.resolve(record).await.unwrap().addrs, [addr.parse().unwrap()]);
+    }
+}
