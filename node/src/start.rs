@@ -28,6 +28,9 @@ use crate::{DataDir, Options};
 
 /// The time that a stopping node allows for transferring its leaderships.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
+/// The least time that a stopping node serves after it has reported itself as not ready. A proxy may have just sent it a
+/// write, and cannot repeat that if the connection closes.
+const NOT_READY_NOTICE: Duration = Duration::from_millis(250);
 const MAX_LOCK_RETRIES: u32 = 25;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The time that a stopping node waits for its tasks, which include connections that clients keep open.
@@ -149,8 +152,12 @@ impl Node {
     pub async fn stop(&self, reason: &str) {
         let has_failed = self.local.env.tasks.is_stopping();
         self.readiness.leave().await;
+        let notice = tokio::time::sleep(NOT_READY_NOTICE);
         if let Some(host) = self.view.opening_host().filter(|_| !has_failed) {
             host.transfer_leaderships(self.view.with_latency(LEADER_TRANSFER_TIMEOUT)).await;
+        }
+        if !has_failed {
+            notice.await;
         }
         self.local.env.tasks.request_stop(reason);
         let patience =

@@ -134,3 +134,16 @@ async fn client_uses_an_address_again_once_it_leads_to_the_right_node() {
     wan.shape().addresses.clear();
     client.get(cluster.keys[1].clone()).from_node(NodeId(2)).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn stopping_node_without_leaderships_still_answers_what_a_proxy_has_just_sent() {
+    let cluster = Cluster::default();
+    cluster.start_node(1, &[1]).await;
+    let (node, client) = (cluster.node(1), cluster.client(1).await);
+    let late_call = async {
+        tokio::time::sleep(ms(200)).await;
+        client.status(true).await
+    };
+    let ((), status) = tokio::join!(node.stop("a test"), late_call);
+    status.unwrap();
+}
