@@ -36,6 +36,7 @@ async fn cache_and_replica_selection_work_in_a_healthy_cluster() {
     let cluster = Cluster::start(program(), 3, "cache").await.unwrap();
     let ((client, network), (other, _)) = (connect(&cluster).await, connect(&cluster).await);
     Box::pin(misses_share_a_read_and_hits_send_nothing(&client)).await;
+    Box::pin(misses_share_reads_while_the_key_keeps_changing(&cluster)).await;
     Box::pin(writes_are_seen(&client, &other)).await;
     Box::pin(one_loader_serves_all_callers(&client, &other)).await;
     Box::pin(size_is_limited(&client)).await;
@@ -85,6 +86,27 @@ async fn misses_share_a_read_and_hits_send_nothing(client: &Client) {
 
     assert_eq!(bad_field(cache.get("b/1").await), "key");
     assert_eq!(bad_field(client.cache("a/").max_age(Duration::ZERO).await), "max_age");
+}
+
+async fn misses_share_reads_while_the_key_keeps_changing(cluster: &Cluster) {
+    let (client, network) = connect(cluster).await;
+    let cache = client.cache("h/").max_age(HOUR).await.unwrap();
+    for endpoint in cluster.endpoints() {
+        network.delay(&endpoint, Duration::from_millis(50));
+    }
+    let calls = client.stats().calls;
+    let changes = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            cache.clear();
+        }
+    };
+    tokio::select! {
+        answers = try_join_all((0..500).map(|_| cache.get("h/1"))) => drop(answers.unwrap()),
+        () = changes => {}
+    }
+    let reads = client.stats().calls - calls;
+    assert!(reads < 250, "{reads} reads for 500 callers");
 }
 
 async fn writes_are_seen(client: &Client, other: &Client) {

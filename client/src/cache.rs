@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use annulus_runtime::OnEnd;
+use annulus_runtime::{BootTime, OnEnd};
 use annulus_types::{ErrorKind, Revision};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::sync::oneshot;
+use tokio::sync::{broadcast, oneshot};
 
 use self::coherence::{Coherence, Proof};
 use crate::cached::{Entries, Entry};
@@ -28,6 +28,8 @@ const MIN_MAX_AGE: Duration = Duration::from_millis(100);
 const MAX_PROOF_INTERVAL: Duration = Duration::from_secs(10);
 /// The deadline of a read while a stale value could be returned instead.
 const STALE_READ_DEADLINE: Duration = Duration::from_secs(1);
+/// A caller that misses more of them waits for the next read of its key.
+const MAX_OVERTAKEN_READS: usize = 32;
 
 impl Client {
     /// Creates a near cache for the keys that start with `prefix`. It needs read access to the whole prefix.
@@ -112,7 +114,16 @@ impl IntoFuture for CacheBuilder {
                 coherence.run(watcher, stopped),
             );
             let (loading, counts) = (quick_cache::sync::Cache::new(64), Default::default());
-            Ok(Cache(Arc::new(Shared { options: self, entries, proof, loading, counts, _stop })))
+            let overtaken = broadcast::Sender::new(MAX_OVERTAKEN_READS);
+            Ok(Cache(Arc::new(Shared {
+                options: self,
+                entries,
+                proof,
+                loading,
+                overtaken,
+                counts,
+                _stop,
+            })))
         })
     }
 }
@@ -129,8 +140,10 @@ struct Shared {
     options: CacheBuilder,
     entries: Arc<Entries>,
     proof: Arc<Proof>,
-    /// A placeholder for each key that is being loaded, on which other callers wait. It never holds a value.
+    /// A placeholder for each key that is being loaded, on which other callers wait. A value is removed at once.
     loading: quick_cache::sync::Cache<Bytes, ()>,
+    /// The reads that a change has overtaken. They are not stored, but still answer the callers that preceded them.
+    overtaken: broadcast::Sender<(Bytes, Entry)>,
     /// The number of answers from each [`Source`].
     counts: [AtomicU64; 4],
     _stop: oneshot::Sender<()>,
@@ -223,10 +236,9 @@ impl Cache {
             let key = Bytes::copy_from_slice(key);
             if let Err(placeholder) = self.0.loading.get_value_or_guard_async(&key).await {
                 let loaded = Box::pin(self.load_if_absent(&key, ttl, load)).await;
-                // Wake all waiters, so that they read the key together and not one after the other. The insert stores
-                // nothing once the placeholder is removed.
-                self.0.loading.remove(&key);
+                // Wake all waiters, so that they read the key together and not one after the other.
                 let _ = placeholder.insert(());
+                self.0.loading.remove(&key);
                 break loaded?;
             }
         };
@@ -299,14 +311,20 @@ impl Cache {
             loop {
                 // This does not remove the placeholder of another caller.
                 entries.remove_if(&key, |entry| !is_usable(entry));
-                match entries.get_value_or_guard_async(&key).await {
+                let joined = tokio::select! {
+                    biased;
+                    joined = entries.get_value_or_guard_async(&key) => joined,
+                    entry = self.overtaken_read(&key, called_at) => return Ok(self.fresh(entry)),
+                };
+                match joined {
                     // A write of this client would have removed the placeholder before this call could join it.
                     Ok(entry) if is_usable(&entry) => return Ok(self.fresh(entry)),
                     Ok(_) => {}
                     Err(placeholder) => {
                         let entry = self.read(&key, deadline).await?;
-                        // If the key has changed meanwhile, only the waiting callers get the entry.
-                        drop(placeholder.insert(entry.clone()));
+                        if let Err(entry) = placeholder.insert(entry.clone()) {
+                            let _ = self.0.overtaken.send((key.clone(), entry));
+                        }
                         return Ok(self.fresh(entry));
                     }
                 }
@@ -317,6 +335,20 @@ impl Cache {
             let stage = "waiting for another read of the key".to_owned();
             Err(Error::refused(ErrorKind::DeadlineExceeded { stage }))
         })
+    }
+
+    /// Waits for a read of `key` that was sent after `called_at`, but could not be stored. Without this, a key that
+    /// changes faster than it is read would answer only one caller per change.
+    async fn overtaken_read(&self, key: &Bytes, called_at: BootTime) -> Entry {
+        let mut reads = self.0.overtaken.subscribe();
+        loop {
+            if let Ok((read_key, entry)) = reads.recv().await
+                && read_key == key
+                && entry.read_at > called_at
+            {
+                return entry;
+            }
+        }
     }
 
     /// Reads a key whose entry is too old, and falls back to that entry.

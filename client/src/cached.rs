@@ -62,7 +62,7 @@ impl Caches {
             .estimated_items_capacity((max_bytes / 1_024).clamp(1, 1 << 20) as usize)
             .weight_capacity(max_bytes)
             .build()
-            .expect("both required options are set");
+            .expect("the capacity is set");
         let entries =
             Entries::with_options(options, BySize, Default::default(), Default::default());
         let entries = Arc::new(entries);

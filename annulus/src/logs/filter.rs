@@ -74,7 +74,7 @@ impl<S: Subscriber> Layer<S> for Filter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         static HAS_REPORTER: Mutex<bool> = Mutex::new(false);
         if *event.metadata().level() != Level::DEBUG {
-            return true;
+            return !is_cache_advice(event);
         }
         if let Some(mut has_reporter) = HAS_REPORTER.try_lock()
             && !*has_reporter
@@ -88,6 +88,18 @@ impl<S: Subscriber> Layer<S> for Filter {
         let has_room = !stderr::queue().is_half_full();
         DEBUG_LINES.lock().admit(source, has_room)
     }
+}
+
+/// Whether lsm-tree advises a larger cache. On a machine with many cores, it does so whenever the engine opens a tree
+/// only to inspect it, and no setting changes that cache.
+fn is_cache_advice(event: &Event<'_>) -> bool {
+    let mut is_advice = false;
+    if event.metadata().target() == "log" {
+        event.record(&mut |_: &Field, value: &dyn std::fmt::Debug| {
+            is_advice |= format!("{value:?}").starts_with("Cache shard capacity is less");
+        });
+    }
+    is_advice
 }
 
 /// Runs until the process exits.
