@@ -234,13 +234,20 @@ def check_frozen(options: argparse.Namespace, cleanup: ExitStack) -> None:
     print(f"ok: with a frozen node, twelve visits are counted within {elapsed_s:.0f} s")
 
 
-def serve_nginx(follows_dns: bool, cleanup: ExitStack) -> None:
-    """Starts deploy/nginx.conf in a private network."""
-    config = (ROOT / "deploy/nginx.conf").read_text()
+def serve_nginx(follows_dns: bool, cleanup: ExitStack, site: str = "") -> None:
+    """Starts deploy/nginx.conf in a private network, with the further directives `site` in its `http` block."""
+    config = (ROOT / "deploy/nginx.conf").read_text().replace("\nhttp {", "\nhttp {" + site)
     Path("nginx.conf").write_text(re.sub(r"(?m)^( *)#DNS ", r"\1", config) if follows_dns else config)
     # As root, nginx would take ownership of its temporary directories.
     command = ["unshare", "--map-user=65534", "nginx", "-p", str(Path.cwd()), "-c", "nginx.conf"]
-    serve("nginx", [*command, "-g", "master_process off;"], lambda: fetch(NGINX_PORT, "v1/kv?prefix="), cleanup)
+    expected = "403 from nginx" if "deny" in site else "ok"
+
+    def is_ready() -> bool:
+        with suppress(OSError):
+            return outcome("GET", "/v1/kv?prefix=") == expected
+        return False
+
+    serve("nginx", [*command, "-g", "master_process off;"], is_ready, cleanup)
 
 
 def outcome(method: str, path: str, body: bytes | None = None, has_id: bool = False) -> str:
@@ -353,6 +360,11 @@ def check_repeats(options: argparse.Namespace, cleanup: ExitStack) -> None:
                 assert statuses == expected, (method, path, has_id, statuses)
     print("ok: if a node freezes or dies with a request, only reads and writes with an id are repeated")
 
+    with ExitStack() as nginx:
+        serve_nginx(False, nginx, "satisfy any; deny all;")
+        assert {outcome(*request) for request in requests} == {"403 from nginx"}
+    print("ok: the readiness check does not stand in for a site's login")
+
     serve_nginx(False, cleanup)
     value = b"v" * MIB
     for number in NODES:
@@ -362,8 +374,10 @@ def check_repeats(options: argparse.Namespace, cleanup: ExitStack) -> None:
     for _ in range(12):
         succeed(NGINX_PORT, "GET", "/v1/kv/1?consistency=any")
     kill(cluster.processes[3])
-    assert {outcome(*request) for request in requests} == {"502 from nginx"}
-    print("ok: requests find the remaining nodes, and fail with 502 if there is none")
+    for method, path, body, has_id in requests:
+        expected = 502 if has_id or method == "GET" else 503
+        assert outcome(method, path, body, has_id) == f"{expected} from nginx", (method, path, has_id)
+    print("ok: requests find the remaining nodes, and a write that no node has received fails with 503")
 
 
 def has_answers(connections: list[http.client.HTTPConnection], count: int) -> bool:
