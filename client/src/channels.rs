@@ -29,6 +29,7 @@ use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
+use annulus_runtime::names::unpinned;
 use annulus_runtime::{Clock, Env, OnEnd, Tasks, names};
 use annulus_tls::TLS_REQUIRED;
 use annulus_types::{ClusterId, Error, ErrorKind, Limit, NodeId};
@@ -208,7 +209,7 @@ impl Channels {
             }
             self.forget(addr, id);
             if needs_tls(&status) {
-                let name = annulus_runtime::names::unpinned(addr).to_owned();
+                let name = unpinned(addr).to_owned();
                 self.dialer.tls_failures.lock().insert(name, TLS_REQUIRED.to_owned());
                 return Err(Failure::Unreachable(format!("{addr}: {TLS_REQUIRED}")));
             }
@@ -376,7 +377,8 @@ impl Channels {
     /// The error to report if TLS failed at every one of `addrs`, so that retrying is pointless.
     pub(crate) fn tls_failure(&self, addrs: &[String]) -> Option<Error> {
         let failures = self.dialer.tls_failures.lock();
-        let first = addrs.first().filter(|_| addrs.iter().all(|it| failures.contains_key(it)))?;
+        let have_failed = addrs.iter().all(|addr| failures.contains_key(unpinned(addr)));
+        let first = unpinned(addrs.first().filter(|_| have_failed)?);
         Some(Error::bad_request("tls", format!("{first}: {}", failures.get(first)?)))
     }
 

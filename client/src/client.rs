@@ -162,9 +162,7 @@ impl Client {
         let inner = &*self.inner;
         let deadline = Deadline::after(&inner.env.clock, span);
         let header = v1::RequestHeader::from(&inner.header());
-        let mut endpoints = inner.cache.lock().endpoints().to_vec();
-        // Try the endpoint that last responded first. The sort is stable, so the others keep their order.
-        endpoints.sort_by_key(|addr| !inner.cache.lock().is_last_source(addr));
+        let endpoints = inner.cache.lock().endpoints_from_last_source();
         let asked = hedge::first_reply(&endpoints, |addr| {
             let limit = deadline.limits(inner.deadline).patient();
             let header = header.clone();

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use annulus_ring::placement::MAX_WEIGHT;
 use annulus_ring::{Ring, RingNode};
+use annulus_runtime::names::unpinned;
 use annulus_types::{
     ClusterId, GroupId, GroupRoute, MemberRole, Mode, NodeId, Receipt, Role, RoutingTable, ShardId,
     TableVersion, Token,
@@ -240,8 +241,12 @@ impl RouteCache {
         self.last_source = Some(addr.to_owned());
     }
 
-    pub(crate) fn is_last_source(&self, addr: &str) -> bool {
-        self.last_source.as_deref() == Some(addr)
+    /// The endpoints, starting with the one that last provided a table, or with that record of its name.
+    pub(crate) fn endpoints_from_last_source(&self) -> Vec<String> {
+        let is_endpoint = |addr: &&String| self.endpoints.iter().any(|it| it == unpinned(addr));
+        let first = self.last_source.as_ref().filter(is_endpoint);
+        let others = self.endpoints.iter().filter(|addr| Some(*addr) != first);
+        first.into_iter().chain(others).cloned().collect()
     }
 
     /// Addresses to fetch a table from, best first: the node that reported a newer version, the previous source, the

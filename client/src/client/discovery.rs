@@ -15,7 +15,7 @@ use tokio::time::timeout_at;
 use super::hedge::first_reply;
 use super::{Client, Inner};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
-use crate::poll::{Poll, SECOND_ANSWER_WAIT};
+use crate::poll::{Poll, SECOND_ANSWER_WAIT, is_name};
 use crate::retry::{Backoff, Failure, is_denial};
 use crate::routes::RouteCache;
 
@@ -184,11 +184,12 @@ impl Inner {
     }
 
     fn needs_agreement(&self) -> bool {
-        self.is_unbound() && self.cache.lock().endpoints().len() > 1
+        // A single name may have several records.
+        self.is_unbound() && !matches!(self.cache.lock().endpoints(), [only] if !is_name(only))
     }
 
     pub(super) fn start_poll(&self) -> Option<Poll> {
-        if !self.needs_agreement() {
+        if !self.is_unbound() || self.cache.lock().endpoints().len() < 2 {
             return None;
         }
         let endpoints = self.cache.lock().endpoints().to_vec();

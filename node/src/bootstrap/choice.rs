@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use annulus_client::agreement::{DOUBT_PERIOD, disagreement};
+use annulus_client::agreement::{DOUBT_PERIOD, disagreement, is_same_address};
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_types::ClusterId;
@@ -49,8 +49,9 @@ impl ClusterChooser {
         let Some(&(addr, cluster)) = answers.first() else { return Choice::NoCluster };
         let (_, first) = members[0];
         let is_whole_list = silent == 0 && members.len() == replies.len();
-        let is_confirmed =
-            members.iter().any(|(addr, info)| info.id != first.id || info.peer_addr == *addr);
+        let is_confirmed = members
+            .iter()
+            .any(|(addr, info)| info.id != first.id || is_same_address(addr, &info.peer_addr));
         if is_whole_list || is_confirmed {
             return Choice::Join(cluster);
         }

@@ -44,6 +44,13 @@ def is_name(address: str) -> bool:
     return False
 
 
+def _spellings(address: str) -> set[str]:
+    """The ways in which a node can advertise `address`, which may be `host:port#ip`."""
+    name, _, ip = address.partition("#")
+    port = name.rpartition(":")[2]
+    return {name, f"{ip}:{port}", f"[{ip}]:{port}"}
+
+
 async def _resolve(address: str, _: Runtime) -> list[str]:
     """If the name stands for several hosts, returns `host:port#ip` for each."""
     try:
@@ -146,7 +153,8 @@ class Poll:
         """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
         cluster, members = table.cluster_id, {node.addr for node in table.nodes}
         # gRPC has its own resolver, which may be quicker.
-        await self._has_records.wait((self._deadline - now()) / 2)
+        if not await self._has_records.wait(self._deadline - now()):
+            return f"looking up the records of {source} has taken too long; check the name servers"
         # The source is one of the records, and so answers twice.
         single = 2 if self._records else 1
         if self._records:
@@ -180,7 +188,9 @@ class Poll:
                 break
 
         claims = [f"{address} is in cluster {it.hex()}" for address, it in answers.items()]
-        refusing = [address for address, probe in others.items() if probe.is_refused and address not in members]
+        refusing = [
+            address for address, probe in others.items() if probe.is_refused and not _spellings(address) & members
+        ]
         # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal, and
         # so does membership, because a node that is cut off may not know the newest users.
         if len(answers) <= single and refusing:

@@ -77,8 +77,8 @@ class Channel:
         if ip:
             port = name.rpartition(":")[2]
             target = f"ipv6:[{ip}]:{port}" if ":" in ip else f"ipv4:{ip}:{port}"
-            # TLS verifies this name.
-            options = [*options, ("grpc.default_authority", name)]
+            # TLS verifies the name. `no_proxy` may list it too, but would not match the IP address.
+            options = [*options, ("grpc.default_authority", name), ("grpc.enable_http_proxy", 0)]
         if address in TEST_ENDPOINTS:
             options = [*options, ("grpc.enable_http_proxy", 0)]
         secure = grpc.ssl_channel_credentials(*self._files) if self._files else None
