@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::channels::{Destination, Limits};
 use crate::client::send_routes;
 use crate::poll::SECOND_ANSWER_WAIT;
-pub use crate::poll::{DOUBT_PERIOD, disagreement, is_same_address};
+pub use crate::poll::{DOUBT_PERIOD, disagreement};
 use crate::retry::Failure;
 use crate::{Builder, Client, Error};
 

@@ -37,14 +37,6 @@ pub(crate) fn is_name(addr: &str) -> bool {
     addr.parse::<SocketAddr>().is_err() && unpinned(addr) == addr
 }
 
-/// Whether `listed` is the `advertised` address. A pinned one can match by its name or by its IP address.
-#[must_use]
-pub fn is_same_address(listed: &str, advertised: &str) -> bool {
-    let Some((name, ip)) = listed.split_once('#') else { return listed == advertised };
-    let port = name.rsplit(':').next().unwrap_or_default();
-    [name, &format!("{ip}:{port}"), &format!("[{ip}]:{port}")].contains(&advertised)
-}
-
 fn describe(mut claims: Vec<String>) -> String {
     claims.sort();
     let claims = claims.join(", ");
@@ -135,7 +127,7 @@ impl Poll {
         cluster: ClusterId,
         nodes: &[NodeInfo],
     ) -> Result<(), String> {
-        let is_advertised = |addr: &str| nodes.iter().any(|node| is_same_address(addr, &node.addr));
+        let is_advertised = |addr: &str| nodes.iter().any(|node| node.addr == unpinned(addr));
         let longest_wait = self.client_deadline / 2;
         // If all lookups are slow, the first answer is late too, and the others follow it closely.
         let mut until = Instant::now() + OTHER_ANSWERS_WAIT.min(longest_wait / 4);

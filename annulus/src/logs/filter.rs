@@ -91,7 +91,7 @@ impl<S: Subscriber> Layer<S> for Filter {
 }
 
 /// Whether lsm-tree advises a larger cache. On a machine with many cores, it does so whenever the engine opens a tree
-/// only to inspect it, and no setting changes that cache.
+/// only to inspect it. The advice would mislead, because `memory` does not change that cache.
 fn is_cache_advice(event: &Event<'_>) -> bool {
     let mut is_advice = false;
     if event.metadata().target() == "log" {

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
-use annulus_client::agreement::{DOUBT_PERIOD, disagreement, is_same_address};
+use annulus_client::agreement::{DOUBT_PERIOD, disagreement};
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
+use annulus_runtime::names::unpinned;
 use annulus_types::ClusterId;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,7 +52,7 @@ impl ClusterChooser {
         let is_whole_list = silent == 0 && members.len() == replies.len();
         let is_confirmed = members
             .iter()
-            .any(|(addr, info)| info.id != first.id || is_same_address(addr, &info.peer_addr));
+            .any(|(addr, info)| info.id != first.id || info.peer_addr == unpinned(addr));
         if is_whole_list || is_confirmed {
             return Choice::Join(cluster);
         }

@@ -44,13 +44,6 @@ def is_name(address: str) -> bool:
     return False
 
 
-def _spellings(address: str) -> set[str]:
-    """The ways in which a node can advertise `address`, which may be `host:port#ip`."""
-    name, _, ip = address.partition("#")
-    port = name.rpartition(":")[2]
-    return {name, f"{ip}:{port}", f"[{ip}]:{port}"}
-
-
 async def _resolve(address: str, _: Runtime) -> list[str]:
     """If the name stands for several hosts, returns `host:port#ip` for each."""
     try:
@@ -189,7 +182,9 @@ class Poll:
 
         claims = [f"{address} is in cluster {it.hex()}" for address, it in answers.items()]
         refusing = [
-            address for address, probe in others.items() if probe.is_refused and not _spellings(address) & members
+            address
+            for address, probe in others.items()
+            if probe.is_refused and address.partition("#")[0] not in members
         ]
         # A cluster with access control does not name itself to a stranger. Two answers outweigh such a refusal, and
         # so does membership, because a node that is cut off may not know the newest users.

@@ -39,6 +39,13 @@ def _pem(name: str, file: File | None, label: str) -> bytes | None:
     return b"".join(line.strip() + b"\n" for line in content.splitlines())
 
 
+def _skips_proxy(address: str) -> bool:
+    """Whether gRPC reaches the name in `address` without a proxy. It would not recognise the name's IP addresses."""
+    listed = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy", ""))  # noqa: SIM112
+    host = address.rpartition(":")[0].lower()
+    return any(host.endswith(suffix) for suffix in listed.lower().replace(",", " ").split())
+
+
 class Tls:
     """The CA file, and the client's key and certificate."""
 
@@ -77,9 +84,9 @@ class Channel:
         if ip:
             port = name.rpartition(":")[2]
             target = f"ipv6:[{ip}]:{port}" if ":" in ip else f"ipv4:{ip}:{port}"
-            # TLS verifies the name. `no_proxy` may list it too, but would not match the IP address.
-            options = [*options, ("grpc.default_authority", name), ("grpc.enable_http_proxy", 0)]
-        if address in TEST_ENDPOINTS:
+            # TLS verifies this name.
+            options = [*options, ("grpc.default_authority", name)]
+        if address in TEST_ENDPOINTS or (ip and _skips_proxy(name)):
             options = [*options, ("grpc.enable_http_proxy", 0)]
         secure = grpc.ssl_channel_credentials(*self._files) if self._files else None
         self._inner: Any = runtime.open(

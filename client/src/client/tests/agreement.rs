@@ -111,7 +111,7 @@ async fn records_of_a_single_name_must_agree_and_a_frozen_one_is_skipped() {
     assert!(error.to_string().contains(&format!("{ALL_NODES}#1 is in cluster {OTHER}")), "{error}");
 
     let lazy = builder.clone().connect_lazily().unwrap();
-    let error = lazy.admin().settings().await.unwrap_err();
+    let error = lazy.admin().add_note("what", "why").await.unwrap_err();
     assert!(error.to_string().contains("different clusters"), "{error}");
 
     let (_paused, start) = (own.pause_at(1), Instant::now());
@@ -220,13 +220,4 @@ async fn later_clients_of_a_program_stay_with_its_cluster() {
     own.redirect(3, &other);
     let error = builder.connect().await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::WrongCluster { actual: OTHER });
-}
-
-#[test]
-fn pinned_address_is_advertised_by_its_name_or_its_ip_address() {
-    use crate::agreement::is_same_address;
-    assert!(is_same_address("db:7400#10.0.0.1", "db:7400"));
-    assert!(is_same_address("db:7400#10.0.0.1", "10.0.0.1:7400"));
-    assert!(is_same_address("db:7400#::1", "[::1]:7400"));
-    assert!(!is_same_address("db:7400#10.0.0.1", "10.0.0.1:7410"));
 }
