@@ -363,7 +363,10 @@ def check_repeats(options: argparse.Namespace, cleanup: ExitStack) -> None:
     with ExitStack() as nginx:
         serve_nginx(False, nginx, "satisfy any; deny all;")
         assert {outcome(*request) for request in requests} == {"403 from nginx"}
-    print("ok: the readiness check does not stand in for a site's login")
+    with ExitStack() as nginx:
+        serve_nginx(False, nginx, "satisfy any; allow all;")
+        assert {outcome(*request) for request in requests} == {"ok"}
+    print("ok: the readiness check and a site's login do not stand in for each other")
 
     serve_nginx(False, cleanup)
     value = b"v" * MIB
