@@ -274,6 +274,13 @@ def several_records(options: argparse.Namespace, cleanup: ExitStack) -> None:
     assert shop.kvctl("get", "redis/0/order").returncode == 0
     assert shop.host(4) not in other.kvctl("nodes").stdout
 
+    shop.place(5, f"{SUBNET}.15")
+    shop.start(5, join=f"{shop.host(5)}:{PEER}")
+    wait_until("a node without a cluster listens", lambda: "no cluster" in http(shop.addresses[5], "/readyz")[1])
+    names.records["blank.test"] = [shop.addresses[5], *own_records]
+    with sdk().connect(f"blank.test:{CLIENT}") as client:
+        client.put("key", "0")
+
     shop.processes[1].send_signal(signal.SIGSTOP)
     cleanup.callback(shop.processes[1].send_signal, signal.SIGCONT)
     run(*put, "--timeout=20s")

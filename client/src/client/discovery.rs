@@ -229,18 +229,19 @@ impl Inner {
         let (channels, cache) = (Arc::clone(&self.channels), Arc::clone(&self.cache));
         let now_us = self.now_us();
         cache.lock().start_refresh(now_us);
+        let is_first = cache.lock().table().is_none();
         let (mut sources, mut poll) = (self.sources(), self.start_poll());
         let (is_unbound, client_deadline, doubt) =
             (self.is_unbound(), self.deadline, self.doubt.clone());
         Box::pin(async move {
             // The records of a single name are the list.
-            if is_unbound
+            if is_first
                 && let [name] = &sources[..]
                 && let Ok(records) = tokio::time::timeout(limit, channels.look_up(name)).await
                 && !records.is_empty()
             {
                 let polled = &records[..records.len().min(MAX_POLLED_RECORDS)];
-                poll = Some(Poll::start(&channels, polled, client_deadline, doubt));
+                poll = is_unbound.then(|| Poll::start(&channels, polled, client_deadline, doubt));
                 sources = records;
             }
             let (deadline, header, channels, cache) = (&deadline, &header, &channels, &cache);

@@ -16,7 +16,7 @@ import grpc
 
 from . import _pb as pb
 from ._channel import Channel, Tls
-from ._endpoints import OPTIONS
+from ._endpoints import OPTIONS, Endpoints
 from ._errors import Forbidden, Unauthenticated, from_rpc
 from ._router import PROBE, Metadata
 from ._runtime import Runtime, now
@@ -71,9 +71,10 @@ class Poll:
     """One attempt to find out whether the endpoints agree."""
 
     def __init__(
-        self, runtime: Runtime, tls: Tls | None, addresses: list[str], metadata: Metadata, deadline: float
+        self, runtime: Runtime, tls: Tls | None, endpoints: Endpoints, metadata: Metadata, deadline: float
     ) -> None:
-        self._runtime, self._tls = runtime, tls
+        self._runtime, self._tls, self._endpoints = runtime, tls, endpoints
+        addresses = [it.address for it in endpoints.given]
         self._addresses = sorted(set(addresses))
         self._metadata = (*metadata, PROBE)
         self._started, self._deadline = now(), deadline
@@ -90,6 +91,9 @@ class Poll:
 
     async def _find_records(self) -> None:
         self._records = await self._runtime.in_thread(partial(_resolve, self._addresses[0]))
+        if self._records:
+            # gRPC stays with the first record that accepts connections, even if its node has no cluster.
+            await self._endpoints.update(self._records, set())
 
     async def ask_all_but(self, source: str) -> None:
         """Probes the endpoints that have neither an answer nor a probe in progress."""

@@ -180,7 +180,7 @@ class Cluster:
         while True:
             self.check_open()
             metadata = self._bearer.metadata() if len(addresses) > 1 or is_name(addresses[0]) else ()
-            poll = Poll(self.runtime, self._tls, addresses, metadata, retry.deadline)
+            poll = Poll(self.runtime, self._tls, self.endpoints, metadata, retry.deadline)
             try:
                 # The other lookups and handshakes overlap with the call.
                 await poll.ask_all_but(self.endpoints.current.address)

@@ -105,7 +105,7 @@ async fn endpoints_of_two_clusters_are_refused_in_any_order() {
 #[tokio::test(start_paused = true)]
 async fn records_of_a_single_name_must_agree_and_a_frozen_one_is_skipped() {
     let (own, other) = two_clusters();
-    let builder = Client::builder().endpoints([ALL_NODES]).env(own.env.clone());
+    let builder = Client::builder().endpoints([ALL_NODES]).env(own.env.clone()).same_cluster();
     own.redirect(1, &other);
     let error = builder.clone().connect().await.unwrap_err();
     assert!(error.to_string().contains(&format!("{ALL_NODES}#1 is in cluster {OTHER}")), "{error}");
@@ -115,9 +115,12 @@ async fn records_of_a_single_name_must_agree_and_a_frozen_one_is_skipped() {
     assert!(error.to_string().contains("different clusters"), "{error}");
 
     let (_paused, start) = (own.pause_at(1), Instant::now());
-    let client = builder.connect().await.unwrap();
-    assert_eq!(client.put("k", "v").await.unwrap().receipt.node, NodeId(2));
-    assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
+    // The second client knows its cluster from the start, as those of a gateway do.
+    for _ in 0..2 {
+        let client = builder.clone().connect().await.unwrap();
+        assert_eq!(client.put("k", "v").await.unwrap().receipt.node, NodeId(2));
+    }
+    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
