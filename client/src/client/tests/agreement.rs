@@ -112,7 +112,7 @@ async fn records_of_a_single_name_must_agree_and_a_frozen_one_is_skipped() {
 
     let lazy = builder.clone().connect_lazily().unwrap();
     let error = lazy.admin().add_note("what", "why").await.unwrap_err();
-    assert!(error.to_string().contains("different clusters"), "{error}");
+    assert_eq!(error.kind, ErrorKind::NoQuorum, "the call is sent to no node");
 
     let (_paused, start) = (own.pause_at(1), Instant::now());
     // The second client knows its cluster from the start, as those of a gateway do.

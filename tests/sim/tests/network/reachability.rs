@@ -137,13 +137,15 @@ async fn client_uses_an_address_again_once_it_leads_to_the_right_node() {
 
 #[tokio::test(start_paused = true)]
 async fn stopping_node_without_leaderships_still_answers_what_a_proxy_has_just_sent() {
-    let cluster = Cluster::default();
-    cluster.start_node(1, &[1]).await;
-    let (node, client) = (cluster.node(1), cluster.client(1).await);
-    let late_call = async {
-        tokio::time::sleep(ms(200)).await;
-        client.status(true).await
-    };
-    let ((), status) = tokio::join!(node.stop("a test"), late_call);
-    status.unwrap();
+    for (delay_ms, answers) in [(200, true), (300, false)] {
+        let cluster = Cluster::default();
+        cluster.start_node(1, &[1]).await;
+        let (node, client) = (cluster.node(1), cluster.client(1).await);
+        let late_call = async {
+            tokio::time::sleep(ms(delay_ms)).await;
+            client.status(true).await.unwrap_err()
+        };
+        let ((), error) = tokio::join!(node.stop("a test"), late_call);
+        assert_eq!(error.to_string().contains("no cluster yet"), answers, "{delay_ms}: {error}");
+    }
 }
