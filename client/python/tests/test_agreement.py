@@ -157,3 +157,21 @@ def test_a_name_whose_probe_timed_out_gets_more_time(
             assert table.cluster_id == client._cluster.id
 
     asyncio.run(main())
+
+
+def test_the_records_of_a_name_are_compared_and_then_forgotten(
+    cluster: Cluster, foreign: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = cluster.endpoints[0].replace("127.0.0.1", "localhost")
+    # Records share their port in DNS, but need not here.
+    records = [f"{own}#127.0.0.1", f"{foreign}#127.0.0.1"]
+
+    async def resolve(*_: object) -> list[str]:
+        return records.copy()
+
+    monkeypatch.setattr("annulus._agreement._resolve", resolve)
+    with pytest.raises(annulus.Unavailable, match="different clusters"):
+        annulus.connect(own, timeout=2)
+    records[1] = f"{cluster.endpoints[1]}#127.0.0.1"
+    with annulus.connect(own, forwarding=True) as client:
+        assert client._inner._cluster.endpoints.spares == []

@@ -81,6 +81,7 @@ class Poll:
         self._probes: dict[str, _Probe] = {}
         self._changed = runtime.signal()
         self._records: list[str] = []
+        self._is_closed = False
         self._has_records = runtime.signal()
         if len(self._addresses) == 1 and is_name(addresses[0]):
             # The records of a single name are the list.
@@ -91,7 +92,7 @@ class Poll:
 
     async def _find_records(self) -> None:
         self._records = await self._runtime.in_thread(partial(_resolve, self._addresses[0]))
-        if self._records:
+        if self._records and not self._is_closed:
             # gRPC stays with the first record that accepts connections, even if its node has no cluster.
             await self._endpoints.update(self._records, set())
 
@@ -152,8 +153,8 @@ class Poll:
         # gRPC has its own resolver, which may be quicker.
         if not await self._has_records.wait(self._deadline - now()):
             return f"looking up the records of {source} has taken too long; check the name servers"
-        # The source is one of the records, and so answers twice.
-        single = 2 if self._records else 1
+        # The name leads to one of its records, which therefore answers twice.
+        single = 2 if self._records and source not in self._records else 1
         if self._records:
             self._addresses, self._started = self._records, now()
         await self.ask_all_but(source)
@@ -199,7 +200,11 @@ class Poll:
         listed = ", ".join(sorted(claims))
         return f"the addresses lead to different clusters: {listed}; correct the list or its DNS records"
 
-    async def close(self) -> None:
+    async def close(self, agreed: str | None) -> None:
+        """Of the records, only the `agreed` source stays an endpoint. The others may be outdated, or strangers."""
+        self._is_closed = True
+        if self._records:
+            await self._endpoints.update([it for it in self._records if it == agreed], set())
         for probe in self._probes.values():
             await probe.channel.close()
         # The program may fork next, or end its event loop.

@@ -181,13 +181,15 @@ class Cluster:
             self.check_open()
             metadata = self._bearer.metadata() if len(addresses) > 1 or is_name(addresses[0]) else ()
             poll = Poll(self.runtime, self._tls, self.endpoints, metadata, retry.deadline)
+            agreed = None
             try:
                 # The other lookups and handshakes overlap with the call.
                 await poll.ask_all_but(self.endpoints.current.address)
                 table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, retry)
                 problem = await poll.contradiction(retry.endpoint.address, table)
+                agreed = None if problem else retry.endpoint.address
             finally:
-                await self.runtime.finish(poll.close())
+                await self.runtime.finish(poll.close(agreed))
             if problem is None:
                 return table
             await self.endpoints.reconnect(retry.endpoint)
