@@ -95,6 +95,9 @@ class Poll:
         if self._records and not self._is_closed:
             # gRPC stays with the first record that accepts connections, even if its node has no cluster.
             await self._endpoints.update(self._records, set())
+            if self._is_closed:
+                # Another thread has closed the poll meanwhile.
+                await self._endpoints.update([], set())
 
     async def ask_all_but(self, source: str) -> None:
         """Probes the endpoints that have neither an answer nor a probe in progress."""
@@ -154,7 +157,8 @@ class Poll:
         if not await self._has_records.wait(self._deadline - now()):
             return f"looking up the records of {source} has taken too long; check the name servers"
         # The name leads to one of its records, which therefore answers twice.
-        single = 2 if self._records and source not in self._records else 1
+        has_asked_name = source not in self._records or self._addresses[0] in self._probes
+        single = 2 if self._records and has_asked_name else 1
         if self._records:
             self._addresses, self._started = self._records, now()
         await self.ask_all_but(source)
