@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import grpc
 import pytest
+from annulus._agreement import Poll
 from cluster import PATIENCE, Cluster, Forward, Proxy, proxy_to, start, wait_until
 
 import annulus
@@ -70,7 +71,10 @@ def test_a_single_answer_under_another_name_waits_for_slow_lookups(
     proxy.rules["Get"] = delay
     slow = proxy.endpoint.replace("127.0.0.1", "localhost")
     with proxy_to(foreign) as stale:
-        with pytest.raises(annulus.Unavailable, match="other names are slow"):
+        with monkeypatch.context() as patch, pytest.raises(annulus.Unavailable, match="other names are slow"):
+            # gRPC's timer may end the probe just before the client's own deadline.
+            ask = Poll._ask
+            patch.setattr(Poll, "_ask", lambda poll, address, probe, limit: ask(poll, address, probe, limit - 0.1))
             annulus.connect([stale.endpoint, slow], timeout=2)
         is_hanging = False
         with pytest.raises(annulus.Unavailable, match="different clusters"):

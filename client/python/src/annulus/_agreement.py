@@ -173,7 +173,10 @@ class Poll:
             is_unanimous = len(set(answers.values())) == 1
             is_confirmed = is_unanimous and len(answers) > single
             until = self._started + _OTHER_ANSWERS_WAIT_S * scale if is_confirmed else second_until
-            silent = {address: it for address, it in others.items() if not it.has_ended and len(answers) == 1}
+            # A probe that times out during its lookup does not show that the endpoint is dead.
+            silent = {address: it for address, it in others.items() if it.is_resolving or not it.has_ended}
+            if len(answers) > 1:
+                silent.clear()
             if any(probe.is_resolving for probe in silent.values()):
                 if not await changed.wait(self._deadline - now()):
                     return f"only {source} has answered in time, and other names are slow; check the name servers"
