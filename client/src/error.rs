@@ -53,8 +53,8 @@ impl Error {
         Limit::of(&self.kind, self.retry_after_ms)
     }
 
-    /// The name of the limit behind an [`ErrorKind::Overloaded`]. Unlike [`Self::limit`], it covers `request_memory`
-    /// and `request_ids`.
+    /// The name of the limit behind an [`ErrorKind::Overloaded`]. Unlike [`Self::limit`], it covers `request_memory`,
+    /// `request_ids` and `compaction`.
     #[must_use]
     pub fn limit_name(&self) -> Option<&'static str> {
         Limit::describe(&self.kind, self.retry_after_ms).map(|(name, _)| name)

@@ -136,7 +136,7 @@ impl Failure {
     /// Whether the group's leader had no room for the call. A node may hit other limits without being the leader.
     pub(crate) fn is_from_busy_leader(&self) -> bool {
         let Self::Reported(error) = self else { return false };
-        matches!(error.limit(), Some(Limit::WriteQueue | Limit::Transactions))
+        error.is_backlog()
     }
 
     /// Reclassifies the failure for a read-only request, whose outcome is never unknown.
@@ -290,9 +290,7 @@ impl Retry {
 
     /// Records a timeout that applied nothing, unless an earlier failure is more informative.
     fn timed_out(&mut self, error: Error) {
-        let is_refusal = |last: &Error| {
-            matches!(last.limit(), Some(Limit::Rate | Limit::WriteQueue | Limit::Transactions))
-        };
+        let is_refusal = |last: &Error| last.is_backlog() || last.limit() == Some(Limit::Rate);
         let is_explained = self.last.as_ref().is_some_and(|last| {
             matches!(last.kind, ErrorKind::TooStale { .. })
                 || (is_refusal(last) && !self.saw_outage)

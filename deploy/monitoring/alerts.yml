@@ -359,7 +359,7 @@ groups:
           summary: "The prefix {{ $labels.prefix }} is full, so its writes are refused."
           runbook: docs/operations/alerts.md#annulusquotafull
 
-      # Compaction starts at 8 runs, and writes slow down at 20.
+      # Compaction starts at 8 runs, and writes may slow down from 12.
       - alert: AnnulusCompactionBacklog
         expr: avg_over_time(annulus_engine_compaction_backlog_runs[5m]) >= 16
         for: 15m

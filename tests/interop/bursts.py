@@ -44,7 +44,7 @@ FINAL_BURSTS = 10
 # Enough tags to reach every shard. The keys of a tag have one leader.
 TAGS = [f"{{tag{number}}}" for number in range(64)]
 SERVED = "served"
-REFUSALS = ("write_queue", "transactions")
+REFUSALS = ("write_queue", "compaction", "transactions")
 
 # The calls of a burst by outcome: `SERVED`, the name of a limit, or another error.
 Outcomes = Counter[str]

@@ -50,7 +50,7 @@ impl Throttle {
         let mut flows = self.flows.lock();
         match flows.get_mut(&flow).filter(|throttled| now_us < throttled.until_us) {
             Some(throttled) if is_short_of_time || throttled.credit < COST_PER_WRITE => {
-                return Err(Error::asking_for_less(throttled.refusal.limit(), roll()));
+                return Err(throttled.refusal.asking_again(roll()));
             }
             Some(throttled) => throttled.credit -= COST_PER_WRITE,
             None => {}

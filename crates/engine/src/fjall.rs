@@ -16,7 +16,8 @@
 //! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
 //! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Flushes and
 //! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). One thread merges
-//! tables and frees deleted keys (`compactor`). Until then, scans jump over long runs of them (`gaps`).
+//! tables and frees deleted keys (`compactor`). Until then, scans jump over long runs of them (`gaps`). Writes that
+//! outrun the merges are slowed to their pace (`credit`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -31,6 +32,7 @@ mod cancel;
 mod check;
 mod compactor;
 mod control;
+mod credit;
 mod damage;
 mod export;
 mod flush;
@@ -93,7 +95,7 @@ use crate::lookup_meter::{LookupMeter, LookupTimes};
 use crate::row_cache::RowCache;
 use crate::{
     Batch, CpuBudget, DEFAULT_MEMORY_BYTES, Damage, Engine, EngineError, EngineStats, OnFailure,
-    Reader, Row, View, key,
+    Reader, Row, View, WriteCredit, key,
 };
 
 /// The name of the fjall keyspace. It is stored on disk and must never change.
@@ -465,9 +467,9 @@ impl Engine for FjallEngine {
             // Resume after the last key. Restarting would scan all tombstones written so far.
             from = key::after(last);
             self.shared.merge(changes)?;
+            drop(tree);
             // Stay far below the backlog at which apply pauses.
             self.wait_for_backlog(self.shared.generation_bytes);
-            drop(tree);
             pause();
         }
         Ok(())
@@ -498,7 +500,12 @@ impl Engine for FjallEngine {
         self.shared.latest.read().buffer.bytes()
     }
 
+    fn write_credit(&self) -> WriteCredit {
+        self.shared.throttle.write_credit()
+    }
+
     fn wait_for_backlog(&self, max_bytes: usize) {
+        self.shared.wait_for_credit();
         loop {
             let written = self.shared.control.last_written();
             // A failed engine reports its error to the next batch.
@@ -544,6 +551,7 @@ impl Engine for FjallEngine {
             // The estimate may be older than the last sweep.
             dead_bytes: self.shared.status.dead_bytes.lock().map(|dead| dead.min(bytes)),
             sweeps: self.shared.status.sweeps.load(Ordering::Relaxed),
+            is_stalled: self.shared.throttle.is_stalling(),
             is_compaction_deferred: self.shared.status.is_deferred.load(Ordering::Relaxed),
         }
     }

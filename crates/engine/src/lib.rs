@@ -26,6 +26,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -107,6 +108,25 @@ pub struct EngineStats {
     pub sweeps: u64,
     /// Whether a compaction is due but does not fit in the free space. Writes stall at 24 `uncompacted_runs`.
     pub is_compaction_deferred: bool,
+    /// Whether the engine writes nothing until a compaction has ended.
+    pub is_stalled: bool,
+}
+
+/// A writer waits at most this long for [`WriteCredit`].
+pub const MAX_CREDIT_WAIT: Duration = Duration::from_secs(1);
+
+/// How far writes may go at the present progress of compaction. Both figures count from the engine's start.
+///
+/// A bulk writer notes `written_bytes`, and waits until `allowed_bytes` has reached that figure. Writers therefore take
+/// turns in the order of their arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteCredit {
+    pub written_bytes: u64,
+    pub allowed_bytes: u64,
+}
+
+impl WriteCredit {
+    pub const UNLIMITED: Self = Self { written_bytes: 0, allowed_bytes: u64::MAX };
 }
 
 /// A corrupt part of one of the engine's files (E7).
@@ -249,7 +269,12 @@ pub trait Engine: Send + Sync + Debug {
         0
     }
 
-    /// Blocks until the backlog is within the given limit or the engine has failed.
+    /// Does not block.
+    fn write_credit(&self) -> WriteCredit {
+        WriteCredit::UNLIMITED
+    }
+
+    /// Waits for [`WriteCredit`], and then until the backlog is within the given limit or the engine has failed.
     fn wait_for_backlog(&self, _max_bytes: usize) {}
 
     /// Registers a callback for a permanent failure, which may occur while no call is in progress.

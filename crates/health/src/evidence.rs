@@ -149,6 +149,7 @@ impl Evidence {
                 if judged.insert(id) {
                     findings.extend(slowness::slow_node(sample, &cluster, id, node));
                     findings.extend(nodes::crashes(id, node));
+                    findings.extend(overload::slowed_by_compaction(id, node));
                 }
             }
         }

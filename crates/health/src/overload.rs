@@ -1,6 +1,6 @@
-//! The rule about nodes that refuse calls because they have more work than they can finish.
+//! The rules about nodes that refuse or delay calls because they have more work than they can finish.
 //!
-//! It needs only two replies of a node, a second apart, because an overloaded node may miss samples, and its leases may
+//! The rule about refusals needs only two replies of a node, a second apart, because an overloaded node may miss samples, and its leases may
 //! lapse for a moment. A node does not count refusals for a rate limit, a quota or a locked key as overload.
 
 use std::collections::BTreeMap;
@@ -16,6 +16,8 @@ const MAX_REFUSED_PERCENT: u64 = 1;
 const MIN_PERIOD_MS: u64 = 1_000;
 const REMEDY: &str = "Send fewer calls, or add nodes or cores. If only some nodes refuse calls, look for a hot key \
     with `kvctl hot`.";
+/// The share of the time for which a node's writes may wait for compaction.
+const MAX_COMPACTION_WAIT_PERCENT: u32 = 10;
 
 type Readings<'a> = (&'a v1::NodeDiagnostics, &'a v1::NodeDiagnostics);
 
@@ -50,6 +52,21 @@ fn refusals(id: u32, first: &v1::NodeDiagnostics, last: &v1::NodeDiagnostics) ->
             apply them."
     );
     Some(Finding::new("overloaded", Some(id), problem, REMEDY))
+}
+
+/// Reports a node whose writes outrun its compactions.
+pub fn slowed_by_compaction(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+    let percent = node.compaction_wait_percent;
+    if percent <= MAX_COMPACTION_WAIT_PERCENT {
+        return None;
+    }
+    let problem = format!(
+        "Node {id} receives writes faster than it compacts them, so they have recently waited for compaction \
+            {percent}% of the time."
+    );
+    let action = "A bulk load or a copy may go on at this pace. If this is the usual load, use faster disks or cores, \
+        or add nodes.";
+    Some(Finding::new("compaction-behind", Some(id), problem, action))
 }
 
 /// The nodes that fail calls while their CPU is busy, as they do before refusals start, and with older releases.
@@ -96,6 +113,18 @@ mod tests {
         let rate_limited = failing(500, 0);
         assert_eq!(summary(&rate_limited), "failing-requests 2");
         assert!(!rate_limited.is_overloaded());
+    }
+
+    #[test]
+    fn one_sample_shows_that_writes_wait_for_compaction() {
+        for (percent, expected) in [(10, ""), (11, "compaction-behind 2")] {
+            let mut evidence = evidence(3, |sample| {
+                sample.diagnostics.nodes[1].compaction_wait_percent = percent;
+            });
+            evidence.samples.truncate(1);
+            assert_eq!(summary(&evidence), expected, "at {percent}%");
+            assert_eq!(diagnose(&evidence).unwrap().verdict, Verdict::Healthy);
+        }
     }
 
     #[test]

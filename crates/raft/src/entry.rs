@@ -259,6 +259,12 @@ impl SealEntry {
     }
 }
 
+/// Whether an encoded entry is of the kind [`Decoded::Operations`].
+pub(crate) fn has_operations(bytes: &[u8]) -> bool {
+    let first = bytes.first_chunk().copied().map(u16::from_be_bytes);
+    matches!(first.map(parse_kind), Some(Ok((OPERATIONS, _))))
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decoded {
     Operations(EntryBody),

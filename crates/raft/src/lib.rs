@@ -22,6 +22,7 @@
 //! - `split`: giving some of a group's shards to a new group.
 //! - `merge`: ending two groups, and giving their shards to a new one.
 
+mod compaction_waits;
 mod copy_watch;
 pub mod cut;
 pub mod entry;
@@ -47,6 +48,7 @@ mod types;
 mod upgrade;
 mod weaken;
 
+pub use compaction_waits::CompactionWaits;
 pub use copy_watch::COPY_STALL_TIMEOUT;
 pub use entry::Operation;
 pub use error::HostError;

@@ -13,6 +13,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::compaction_waits::CompactionWaits;
+
 /// An operation that times out sooner had a short deadline, which says nothing about the load.
 const MIN_LATE_WAIT_US: u64 = 500_000;
 /// Timeouts must go on for this long after the first late entry.
@@ -42,6 +44,7 @@ const MAX_EXPECTED_US: u64 = 500_000;
 pub struct Overload {
     since_us: AtomicU64,
     until_us: AtomicU64,
+    pub compaction: CompactionWaits,
 }
 
 impl Overload {

@@ -11,6 +11,7 @@
 //! Two processes on one data directory (N1) are not covered; the directory lock prevents that. Two copies of one
 //! directory are covered.
 
+mod compaction;
 mod cut;
 mod lease;
 mod membership;

@@ -20,6 +20,8 @@ const DELAY_STEP_MS: u32 = 20;
 pub const REQUEST_MEMORY: &str = "request_memory";
 /// The name of the limit on a shard's request ids.
 pub const REQUEST_IDS: &str = "request_ids";
+/// The name that replaces `write_queue` while a node's writes wait for compaction.
+pub const COMPACTION: &str = "compaction";
 /// Their numbers follow those of [`Limit::ALL`].
 const LATER_LIMITS: &[(&str, &str)] = &[
     (
@@ -31,6 +33,11 @@ const LATER_LIMITS: &[(&str, &str)] = &[
         REQUEST_IDS,
         "the shard is at its limit of 64 to 128 MiB of request ids in ten minutes; spread the writes over more \
          keys or tags, combine them, or use a client library",
+    ),
+    (
+        COMPACTION,
+        "the node slows writes to the pace of its compactions, and has more queued than it can finish in time; keep \
+         fewer writes in flight, use faster disks or cores, or add nodes",
     ),
 ];
 
@@ -113,10 +120,21 @@ impl Limit {
         if let Some(limit) = Self::of(kind, retry_after_ms) {
             return Some((limit.name(), limit.to_string()));
         }
-        let index = ((retry_after_ms % DELAY_STEP_MS) as usize).checked_sub(Self::ALL.len() + 1)?;
-        let (name, text) = LATER_LIMITS.get(index).filter(|_| *kind == ErrorKind::Overloaded)?;
-        Some((name, (*text).to_owned()))
+        later_limit(kind, retry_after_ms).map(|(name, text)| (name, text.to_owned()))
     }
+
+    /// Whether an error with these fields comes from a leader that has more writes than it can finish.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_backlog(kind: &ErrorKind, retry_after_ms: u32) -> bool {
+        matches!(Self::of(kind, retry_after_ms), Some(Self::WriteQueue | Self::Transactions))
+            || later_limit(kind, retry_after_ms).is_some_and(|(name, _)| name == COMPACTION)
+    }
+}
+
+fn later_limit(kind: &ErrorKind, retry_after_ms: u32) -> Option<(&'static str, &'static str)> {
+    let index = ((retry_after_ms % DELAY_STEP_MS) as usize).checked_sub(Limit::ALL.len() + 1)?;
+    LATER_LIMITS.get(index).filter(|_| *kind == ErrorKind::Overloaded).copied()
 }
 
 impl fmt::Display for Limit {
@@ -236,11 +254,26 @@ impl Error {
         Self::overloaded(limit, OVERLOAD_RETRY_MS + spread_ms as u32)
     }
 
+    /// Like [`Self::asking_for_less`], at the limit of this refusal.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn asking_again(&self, roll: u64) -> Self {
+        let delay_ms = Self::asking_for_less(None, roll).retry_after_ms;
+        Self::overloaded_at_number(self.retry_after_ms % DELAY_STEP_MS, delay_ms)
+    }
+
+    /// Whether a leader has more writes than it can finish.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_backlog(&self) -> bool {
+        Limit::is_backlog(&self.kind, self.retry_after_ms)
+    }
+
     /// Whether an overloaded node asks the caller to send less. A node that acts for the caller must pass this on.
     #[doc(hidden)]
     #[must_use]
     pub fn asks_for_less(&self) -> bool {
-        matches!(self.limit(), Some(Limit::WriteQueue | Limit::Transactions))
+        self.is_backlog()
             && self.retry_after_ms >= OVERLOAD_RETRY_MS
             && self.may_have_applied == MayHaveApplied::No
     }
@@ -249,6 +282,14 @@ impl Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusal_for_compaction_asks_for_less_like_one_for_the_write_queue() {
+        let refusal = Error::overloaded_at(COMPACTION, OVERLOAD_RETRY_MS).asking_again(777);
+        assert!(refusal.asks_for_less());
+        assert!(refusal.to_string().contains("the pace of its compactions"), "{refusal}");
+        assert!(!Error::overloaded_at(REQUEST_IDS, OVERLOAD_RETRY_MS).is_backlog());
+    }
 
     #[test]
     fn error_names_its_limit_and_delays_a_retry_by_less_than_one_more_step() {

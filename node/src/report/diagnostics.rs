@@ -180,6 +180,9 @@ impl Diagnostics {
             forecast: self.forecaster.forecast(),
             corruptions: self.corruption.recent(),
             damaged_copies: self.corruption.copies(),
+            compaction_wait_percent: host
+                .as_deref()
+                .map_or(0, |host| host.overload().compaction.recent_percent(clock.monotonic_us())),
         }
     }
 

@@ -96,6 +96,12 @@ impl Samples {
         self.float(name, help, seconds(value_us))
     }
 
+    fn total_seconds(&self, name: &str, help: &str, value_us: u64) -> Result<()> {
+        let counter = Counter::new(name, help)?;
+        counter.inc_by(seconds(value_us));
+        self.0.register(Box::new(counter))
+    }
+
     fn float(&self, name: &str, help: &str, value: f64) -> Result<()> {
         self.family(name, help, &[])?.with_label_values::<&str>(&[]).set(value);
         Ok(())
@@ -371,9 +377,7 @@ impl Samples {
             "Time since the node started.",
             own.uptime_ms * 1_000,
         )?;
-        let cpu = Counter::new("annulus_process_cpu_seconds_total", "CPU time.")?;
-        cpu.inc_by(seconds(own.cpu_us));
-        self.0.register(Box::new(cpu))?;
+        self.total_seconds("annulus_process_cpu_seconds_total", "CPU time.", own.cpu_us)?;
         self.counter("annulus_process_cpu_us_total", "CPU time in microseconds.", own.cpu_us)?;
         let help = "Log lines dropped because stderr was blocked or closed.";
         self.counter("annulus_log_dropped_lines_total", help, process::dropped_log_lines())
@@ -432,6 +436,9 @@ impl Samples {
         ] {
             self.counter(name, help, value)?;
         }
+        let help = "Time during which writes waited for compaction.";
+        let waited_us = host.overload().compaction.total_us();
+        self.total_seconds("annulus_engine_compaction_wait_seconds_total", help, waited_us)?;
         host.histograms().into_iter().try_for_each(|histogram| self.0.register(histogram))
     }
 

@@ -106,17 +106,11 @@ pub(super) fn is_fault(error: &Error) -> bool {
 
 /// Whether a node refused a call because it has too much work, unlike a refusal for a rate limit or a locked key.
 fn is_overload(error: &Error) -> bool {
-    matches!(
-        error.limit(),
-        Some(
-            Limit::ForwardingMemory
-                | Limit::WriteQueue
-                | Limit::Transactions
-                | Limit::ReadQueue
-                | Limit::ReplyMemory
-                | Limit::Pipeline
+    error.is_backlog()
+        || matches!(
+            error.limit(),
+            Some(Limit::ForwardingMemory | Limit::ReadQueue | Limit::ReplyMemory | Limit::Pipeline)
         )
-    )
 }
 
 impl RequestMetrics {

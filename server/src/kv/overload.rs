@@ -202,7 +202,9 @@ impl Gate<'_> {
         let age_us = self.serving.host.overload().age_us(self.now_us);
         let allowance = Allowance::for_write(backlog.work, weight, age_us);
         let verdict = allowance.judge(backlog.wait, weight, remaining, self.round_trip);
-        self.enforce(&verdict, Limit::WriteQueue, weight)
+        let compaction = &self.serving.host.overload().compaction;
+        let admitted = self.enforce(&verdict, Limit::WriteQueue, weight);
+        admitted.map_err(|refusal| compaction.explain(refusal, self.now_us))
     }
 
     pub(super) fn check_transaction(

@@ -400,9 +400,7 @@ impl Pipeline {
             }
             let (answer, held) = match result {
                 Ok(answer) => (answer, None),
-                Err(error)
-                    if matches!(error.limit(), Some(Limit::WriteQueue | Limit::Transactions)) =>
-                {
+                Err(error) if error.is_backlog() => {
                     self.shed.add(&error, [call.id]);
                     continue;
                 }

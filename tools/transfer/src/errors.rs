@@ -151,7 +151,7 @@ pub fn is_denied(error: &Error) -> bool {
 /// Whether a call was refused because the cluster has more writes than it can finish.
 pub fn is_overload(error: &Error) -> bool {
     error.may_have_applied == MayHaveApplied::No
-        && matches!(error.limit(), Some(Limit::WriteQueue | Limit::Transactions))
+        && Limit::is_backlog(&error.kind, error.retry_after_ms)
 }
 
 /// How long the cluster has asked to wait before a retry.

@@ -117,6 +117,8 @@ const TABLE: &[Check<&str>] = &[
     check("interop-ageing", "PYTHON tests/interop/ageing.py NEW steady downgrade --old OLD"),
     check("interop-ageing-ids", "PYTHON tests/interop/ageing.py NEW request-ids"),
     check("interop-balance", "PYTHON tests/interop/balance.py NEW --old OLD"),
+    check("interop-bulk_load-one", "PYTHON tests/interop/bulk_load.py NEW one"),
+    check("interop-bulk_load-three", "PYTHON tests/interop/bulk_load.py NEW three stall"),
     check("interop-cache", "PYTHON tests/interop/cache.py NEW").with("valkey-server"),
     check("interop-console", "PYTHON tests/interop/console.py NEW").with("chromium"),
     check("interop-generated_clients", "PYTHON tests/interop/generated_clients.py NEW").with("node npm"),

@@ -168,7 +168,7 @@ def invalid(field: str, problem: str) -> BadRequest:
 
 def is_overload(error: object) -> bool:
     """Whether a node has more writes than it can finish, unlike a refusal for a locked key or a rate limit."""
-    return isinstance(error, Overloaded) and error.limit in ("write_queue", "transactions")
+    return isinstance(error, Overloaded) and error.limit in ("write_queue", "compaction", "transactions")
 
 
 def needs_upgrade(feature: str) -> Unimplemented:

@@ -20,6 +20,7 @@ use lsm_tree::compaction::PullDown;
 use lsm_tree::{AbstractTree as _, TableId};
 
 use super::cancel::{self, Outcome};
+use super::credit::{Debt, FREE_RUNS};
 use super::flush::flush_in_steps;
 use super::garbage::Survey;
 use super::levels::{self, Next};
@@ -48,7 +49,9 @@ const MAX_OPTIONAL_RUNS: usize = 12;
 /// Early flushes and sweeps of mostly dead tables have a higher limit, so that deletes free space while merges are
 /// deferred. The node stops taking log entries at 20.
 const MAX_DEFERRED_RUNS: usize = 19;
-/// The limit for a sweep that expects to copy nothing, or that writes would starve. fjall blocks writers at 30.
+/// The limit for a sweep that writes would starve. It leaves them a few runs until level 0 is merged (`credit`).
+const MAX_BEHIND_RUNS: usize = 20;
+/// The limit for a sweep that expects to copy nothing. fjall blocks writers at 30.
 const MAX_RUNS: usize = 27;
 /// The runs of a deferred level 0 are merged with each other at this number.
 const COLLAPSED_RUNS: usize = 8;
@@ -155,6 +158,7 @@ impl Compactor {
         if self.clock.monotonic_us() >= self.next_survey_us {
             self.update_survey(room)?;
         }
+        self.plan_writes(room);
         let is_sweeps_turn =
             self.sweep_credit_us > 0 || shared.throttle.runs() < levels::threshold(room).into();
         let has_worked = (is_sweeps_turn && self.sweep(room)?)
@@ -166,6 +170,23 @@ impl Compactor {
             self.has_replaced = !shared.release_replaced()?;
         }
         Ok(has_worked)
+    }
+
+    /// Paces the writes during the next compaction. On a disk that is short of space, the node paces them itself.
+    fn plan_writes(&self, room: Room) {
+        let shared = &self.shared;
+        if room.is_short() || shared.status.is_deferred.load(Ordering::Relaxed) {
+            return shared.throttle.stop_pacing_writes();
+        }
+        let tree = &shared.keyspace.tree;
+        let memtable_bytes = shared.options.memtable_bytes;
+        let buffered_bytes = shared.latest.read().buffer.bytes() as u64;
+        // A flush that ends between these two readings is counted twice, rather than not at all.
+        let memtables = tree.sealed_memtable_count() + tree.l0_run_count();
+        let used_bytes =
+            buffered_bytes + tree.active_memtable().size() + memtables as u64 * memtable_bytes;
+        let rows = levels::debt_rows(tree, shared.options.table_bytes(), room, FREE_RUNS);
+        shared.throttle.plan_writes(Debt { rows, used_bytes, memtable_bytes });
     }
 
     fn merge(&mut self, room: Room) -> ::fjall::Result<bool> {
@@ -282,7 +303,7 @@ impl Compactor {
         // The copies must not make level 0 too large to merge.
         let max_runs = match (is_deferred, room.is_short()) {
             (false, true) => levels::threshold(room).into(),
-            (false, false) if shared.throttle.is_behind() => MAX_RUNS,
+            (false, false) if shared.throttle.is_behind() => MAX_BEHIND_RUNS,
             _ => MAX_OPTIONAL_RUNS,
         };
         while let Some(id) = self.victims.pop_front() {

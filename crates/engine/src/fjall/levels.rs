@@ -99,12 +99,56 @@ pub(super) fn next(
     }
 }
 
+/// Estimates the rows that merges must keep until level 0 has been emptied, if it has at least `min_runs` by then.
+///
+/// lsm-tree serves the level that is furthest above its target. Level 0 therefore waits until every other level has
+/// passed on its excess, and is then merged with all of the first level.
+pub(super) fn debt_rows(tree: &AnyTree, usual_bytes: u64, room: Room, min_runs: u64) -> u64 {
+    let tables = Tables::of(tree);
+    let mut sizes = [0; LAST_LEVEL + 1];
+    let mut rows = [0.0; LAST_LEVEL + 1];
+    for level in 0..=LAST_LEVEL {
+        for table in tables.level(level) {
+            sizes[level] += table.metadata.file_size;
+            rows[level] += (table.metadata.item_count - table.tombstone_count()) as f64;
+        }
+    }
+    let table_bytes = table_bytes(sizes[LAST_LEVEL], usual_bytes, room);
+    let Shape { first, ratio, .. } = Shape::of(&sizes, table_bytes);
+    let share_of = |level: usize, bytes: f64| (bytes / sizes[level].max(1) as f64).min(1.0);
+    let mut max_bytes = (min_runs.max(tables.level(0).count() as u64) * table_bytes) as f64;
+    let mut debt = rows[0] + rows[first] * share_of(first, max_bytes);
+    let mut excess_bytes = 0.0;
+    for level in first..LAST_LEVEL {
+        excess_bytes = (sizes[level] as f64 + excess_bytes - max_bytes).max(0.0);
+        debt += share_of(level, excess_bytes) * (rows[level] + rows[level + 1]);
+        max_bytes *= f64::from(ratio);
+    }
+    debt as u64
+}
+
+/// The levels below level 0 that are in use.
+struct Shape {
+    first: usize,
+    steps: usize,
+    /// The ratio between the target sizes of two levels.
+    ratio: f32,
+}
+
+impl Shape {
+    fn of(sizes: &[u64], table_bytes: u64) -> Self {
+        // lsm-tree fills the levels from the last one upwards.
+        let first = (1..LAST_LEVEL).find(|level| sizes[*level] > 0).unwrap_or(LAST_LEVEL);
+        let steps = (LAST_LEVEL - first).max(1);
+        let first_bytes = u64::from(THRESHOLD) * table_bytes;
+        let ratio =
+            (sizes[LAST_LEVEL] as f32 / first_bytes as f32).powf(1.0 / steps as f32).max(1.0);
+        Self { first, steps, ratio }
+    }
+}
+
 fn strategy(sizes: &[u64], threshold: u8, table_bytes: u64, is_top_only: bool) -> Leveled {
-    // lsm-tree fills the levels from the last one upwards.
-    let first = (1..LAST_LEVEL).find(|level| sizes[*level] > 0).unwrap_or(LAST_LEVEL);
-    let steps = (LAST_LEVEL - first).max(1);
-    let first_bytes = u64::from(THRESHOLD) * table_bytes;
-    let ratio = (sizes[LAST_LEVEL] as f32 / first_bytes as f32).powf(1.0 / steps as f32).max(1.0);
+    let Shape { first, steps, ratio } = Shape::of(sizes, table_bytes);
     let mut ratios = vec![ratio; steps];
     if ratio > MAX_RATIO && sizes[first] > u64::from(threshold) * table_bytes {
         // It adds a level when all levels are above their targets.

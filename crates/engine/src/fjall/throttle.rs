@@ -10,7 +10,7 @@
 //! Invariants:
 //! - Durability does not depend on the throttle. fjall syncs each table through its own descriptor, which reports every
 //!   failure.
-//! - Throttling stops well before writes would stall, and while a caller waits for a compaction to finish.
+//! - Throttling stops before writes wait for `credit` or stall, and while a caller waits for a compaction to finish.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,11 +24,12 @@ use ::fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
 use ::fjall::{AbstractTree as _, Keyspace};
-use annulus_runtime::{Disk as _, Open, RealDisk};
+use annulus_runtime::{Clock, Disk as _, Open, RealDisk};
 use annulus_types::limits::VALUE_BYTES;
 
+use super::credit::{Credit, Debt, Progress};
 use super::interrupt;
-use crate::CpuBudget;
+use crate::{CpuBudget, WriteCredit};
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// A merge pays for its CPU time after this many rows.
@@ -55,6 +56,7 @@ pub(super) struct Throttle(Arc<ThrottleState>);
 struct ThrottleState {
     tables: OnceLock<PathBuf>,
     budget: AssertUnwindSafe<OnceLock<Arc<dyn CpuBudget>>>,
+    credit: AssertUnwindSafe<Credit>,
     runs: AtomicUsize,
     /// Counts the rows that compactions have passed, and their checks for disk space.
     rows: AtomicUsize,
@@ -75,6 +77,28 @@ impl Throttle {
 
     pub(super) fn share_budget(&self, budget: Arc<dyn CpuBudget>) {
         self.0.budget.get_or_init(|| budget);
+    }
+
+    /// Paces the writes so that `debt` is merged before level 0 is full.
+    pub(super) fn plan_writes(&self, debt: Debt) {
+        self.0.credit.plan(debt, self.progress());
+    }
+
+    pub(super) fn stop_pacing_writes(&self) {
+        self.0.credit.suspend();
+    }
+
+    pub(super) fn charge_write(&self, bytes: usize) {
+        self.0.credit.spend(bytes as u64);
+    }
+
+    pub(super) fn write_credit(&self) -> WriteCredit {
+        self.0.credit.read(self.progress())
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let rows = self.0.rows.load(Ordering::Relaxed) as u64;
+        Progress { rows, now_us: Clock::real().monotonic_us() }
     }
 
     /// Whether a rewrite should wait, because requests need the CPU.
@@ -172,7 +196,9 @@ impl Throttle {
     }
 
     fn should_throttle(&self) -> bool {
-        !self.is_behind() && self.0.waiting.load(Ordering::Relaxed) == 0
+        !self.is_behind()
+            && self.0.waiting.load(Ordering::Relaxed) == 0
+            && !self.0.credit.is_scarce(self.progress())
     }
 }
 
@@ -227,12 +253,13 @@ impl CompactionFilter for MergeFilter {
         self.pace.row(item.key().len() + item.value()?.len())?;
         self.rows += 1;
         // Large rows end a chunk first.
-        if (self.rows >= METERED_ROWS || self.pace.bytes == 0)
-            && self.pace.throttle.may_yield_cpu()
-            && let Some(pay) = &mut self.pay
-        {
+        if self.rows >= METERED_ROWS || self.pace.bytes == 0 {
             self.rows = 0;
-            pay();
+            if let Some(pay) = &mut self.pay
+                && self.pace.throttle.may_yield_cpu()
+            {
+                pay();
+            }
         }
         Ok(Verdict::Keep)
     }

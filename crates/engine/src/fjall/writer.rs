@@ -35,9 +35,9 @@ use super::room::Room;
 use super::shrink::Shrinker;
 use super::throttle::Throttle;
 use super::{FjallOptions, check, is_environmental};
-use crate::EngineError;
 use crate::lookup_meter::LookupMeter;
 use crate::row_cache::RowCache;
+use crate::{EngineError, MAX_CREDIT_WAIT};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,6 +108,7 @@ impl Shared {
             buffer.merge(changes);
             (before, buffer.open_bytes())
         };
+        self.throttle.charge_write(after.saturating_sub(before));
         let is_full = before < self.generation_bytes && after >= self.generation_bytes;
         if before == 0 || is_full {
             self.control.wake(is_full);
@@ -165,6 +166,17 @@ impl Shared {
                 return Ok(());
             }
             self.pause()?;
+        }
+    }
+
+    /// Waits until the writes so far are covered by credit, or for [`MAX_CREDIT_WAIT`].
+    pub(super) fn wait_for_credit(&self) {
+        let written_bytes = self.throttle.write_credit().written_bytes;
+        for _ in 0..MAX_CREDIT_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
+            let is_covered = self.throttle.write_credit().allowed_bytes >= written_bytes;
+            if is_covered || !self.control.sleep(POLL_INTERVAL) {
+                return;
+            }
         }
     }
 

@@ -104,6 +104,7 @@ impl Batcher {
 
     pub(crate) fn pause(&self) -> PauseGuard<'_> {
         self.pauses.fetch_add(1, Ordering::SeqCst);
+        self.replica.progress.hurry_next();
         PauseGuard(self)
     }
 
@@ -213,7 +214,8 @@ impl Batcher {
     /// The error for a call that found no room or ran out of time. Callers stay at a leader that says `Overloaded`.
     pub(crate) fn late(&self) -> Error {
         if self.has_quorum() {
-            return Error::overloaded(Limit::WriteQueue, RETRY_MS);
+            let refusal = Error::overloaded(Limit::WriteQueue, RETRY_MS);
+            return self.overload.compaction.explain(refusal, self.replica.clock.monotonic_us());
         }
         Error::refused(ErrorKind::NoQuorum)
     }

@@ -40,6 +40,8 @@ pub(crate) struct Progress {
     pub(crate) committed_us: AtomicU64,
     /// The last entry that the state machine has begun to apply.
     pub(crate) begun_index: AtomicU64,
+    /// The entries up to this one are not paced by compaction, because more than a write waits for them.
+    urgent_index: AtomicU64,
 }
 
 impl Default for Progress {
@@ -52,6 +54,7 @@ impl Default for Progress {
             caught_up_at: AtomicU64::new(u64::MAX),
             committed_us: AtomicU64::new(0),
             begun_index: AtomicU64::new(0),
+            urgent_index: AtomicU64::new(0),
         }
     }
 }
@@ -85,6 +88,19 @@ impl Progress {
     /// Whether entry `index` is being applied, which takes long if it waits for the disk.
     pub(crate) fn is_applying(&self, index: u64) -> bool {
         self.begun_index.load(Ordering::Relaxed) == index && self.applied().id.index < index
+    }
+
+    pub(crate) fn hurry_through(&self, index: u64) {
+        self.urgent_index.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// Exempts the entry that a leader has in flight from pacing.
+    pub(crate) fn hurry_next(&self) {
+        self.hurry_through(self.applied().id.index + 1);
+    }
+
+    pub(crate) fn is_urgent(&self, index: u64) -> bool {
+        index <= self.urgent_index.load(Ordering::Relaxed)
     }
 
     /// Records a poll reply (R4): `index` covers every write acknowledged before `sent_at`, the poll's send time.

@@ -25,6 +25,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::entry::has_operations;
 use crate::replica::ReplicaState;
 use crate::types::{
     Command, Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote, entry_from_log,
@@ -320,6 +321,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if let Payload::Membership(membership) = &entry.payload {
                 self.memberships.lock().insert(entry.log_id.index, membership.clone());
                 changed = true;
+            }
+            // Elections, moves, splits and digests wait until their entry is applied.
+            if !matches!(&entry.payload, Payload::Normal(command) if has_operations(&command.0)) {
+                self.replica.progress.hurry_through(entry.log_id.index);
             }
             records.push(entry_to_log(&entry));
         }

@@ -13,6 +13,7 @@
 
 mod catch_up;
 mod install;
+mod room;
 mod seal;
 mod split;
 
@@ -252,19 +253,6 @@ impl StateMachine {
         Ok(DecodedPayload::Ours(decoded))
     }
 
-    /// Waits, without a timeout, until the engine's write buffer has room. Only apply is blocked.
-    async fn make_room(&self) -> io::Result<()> {
-        if self.engine.backlog() <= self.max_backlog_bytes {
-            return Ok(());
-        }
-        let (engine, wanted) = (Arc::clone(&self.engine), self.max_backlog_bytes / 2);
-        let wait = move || {
-            engine.wait_for_backlog(wanted);
-            Ok(())
-        };
-        self.store.run(wait).await
-    }
-
     async fn apply_decoded(
         &mut self,
         id: LogId,
@@ -393,11 +381,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.yield_after_run().await;
             }
             self.replica.progress.begun_index.store(entry.log_id().index, Ordering::Relaxed);
-            self.make_room().await?;
             let (id, payload) = (entry.log_id(), self.log.payload_of(entry)?);
             if let Payload::Normal(command) = &payload {
                 bytes_since_yield += ENTRY_COST_BYTES + command.0.len();
+                self.wait_for_credit(id.index, command.0.len()).await;
             }
+            self.wait_for_buffer().await?;
             let applied = match self.decode_entry(payload).await {
                 Ok(opened) => self.apply_decoded(id, opened, responder.is_some()).await,
                 Err(error) => Err(error),

@@ -296,7 +296,7 @@ impl Coordinator {
 /// A backup's hold or a long sync can use up a step's time in the queue of a leader that has a quorum.
 fn is_timeout(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::DeadlineExceeded { .. })
-        || error.limit() == Some(Limit::WriteQueue)
+        || (error.is_backlog() && error.limit() != Some(Limit::Transactions))
 }
 
 /// Whether a step timed out although its group may have a leader.

@@ -95,6 +95,42 @@ fn shrunken_values_are_swept_without_further_writes() {
     });
 }
 
+#[test]
+fn writes_within_their_credit_go_on_during_every_merge_and_never_fill_level_0() {
+    const VALUE_BYTES: u64 = 2_000;
+    with_store(MEMTABLE_BYTES, |store| {
+        let mut compactor = Compactor::new(store.shared);
+        compactor.next_quiet_us = u64::MAX;
+        let mut numbers = (0_u32..).map(|number| number.wrapping_mul(0x9e37_79b1) >> 2);
+        let mut max_runs = 0;
+        let mut written_bytes = 0;
+        while written_bytes < 100 * MEMTABLE_BYTES {
+            let runs = store.tree.l0_run_count();
+            assert!(runs < 23, "level 0 has {runs} runs after {written_bytes} bytes");
+            max_runs = max_runs.max(runs);
+            let before = store.engine.write_credit().written_bytes;
+            let rows_before = store.shared.throttle.progress().rows;
+            compactor.step(AMPLE).unwrap();
+            // A saturating writer would have used this credit during the step.
+            let released = store.engine.write_credit().allowed_bytes.saturating_sub(before);
+            let merged = (store.shared.throttle.progress().rows - rows_before) * VALUE_BYTES;
+            assert!(
+                released + VALUE_BYTES * 8 > merged / 50,
+                "{released} bytes for merging {merged}"
+            );
+            let credit = released.min(22 * MEMTABLE_BYTES);
+            while store.engine.write_credit().written_bytes < before + credit {
+                store.put(numbers.by_ref().take(4), VALUE_BYTES);
+            }
+            store.shared.wait_for_flush().unwrap();
+            written_bytes = store.engine.write_credit().written_bytes;
+        }
+        assert!(max_runs >= 16, "the writes used only {max_runs} runs");
+        compactor.step(Room { free: 1 << 30, reserve: 1 << 30 }).unwrap();
+        assert_eq!(store.engine.write_credit().allowed_bytes, u64::MAX, "the disk is short");
+    });
+}
+
 /// A budget that counts the chunks that are paid for, and is tight after the first.
 #[derive(Default)]
 struct ScarceBudget(AtomicU64);

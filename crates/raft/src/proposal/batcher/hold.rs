@@ -29,6 +29,7 @@ impl Batcher {
         if !self.weaken.is(Weaken::CutWithoutHold) {
             queue.held_until_us = until_us;
         }
+        self.replica.progress.hurry_next();
         Some(HoldGuard { batcher: Arc::clone(self), since_us, until_us })
     }
 

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_engine::{
     Batch, Engine, EngineError, EngineStats, LookupTimes, MemoryEngine, Reader, Row, View,
+    WriteCredit,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -20,6 +21,7 @@ pub(crate) struct ProcessEngine {
     is_trusted: bool,
     ended: AtomicBool,
     pub(crate) lookups: Mutex<LookupTimes>,
+    pub(crate) credit: Mutex<WriteCredit>,
 }
 
 fn everything() -> Range<Bytes> {
@@ -43,7 +45,14 @@ impl ProcessEngine {
         durable: Arc<Mutex<Vec<Row>>>,
         is_trusted: bool,
     ) -> Self {
-        Self { rows, durable, is_trusted, ended: AtomicBool::new(false), lookups: Mutex::default() }
+        Self {
+            rows,
+            durable,
+            is_trusted,
+            ended: AtomicBool::new(false),
+            lookups: Mutex::default(),
+            credit: Mutex::new(WriteCredit::UNLIMITED),
+        }
     }
 
     /// Makes every later call fail.
@@ -94,6 +103,10 @@ impl Engine for ProcessEngine {
 
     fn is_crash_safe(&self) -> bool {
         self.is_trusted
+    }
+
+    fn write_credit(&self) -> WriteCredit {
+        *self.credit.lock()
     }
 
     fn sample_lookups(&self) -> LookupTimes {
