@@ -213,6 +213,53 @@ async fn single_node_backs_up_values_versions_and_ttls_on_every_engine() {
     }
 }
 
+#[tokio::test]
+async fn cut_with_a_base_copies_only_changed_values_and_refuses_earlier_revisions() {
+    let (mut cluster, client) = start("cut-thinned", Layout::default()).await;
+    cluster.wait_homes(&client).await.unwrap();
+    for number in 1..=60 {
+        client.put(number.to_string(), vec![7; 16_000]).deadline(READY).await.unwrap();
+    }
+    let full = client.backup().await.unwrap();
+    let base: Vec<_> = full.shards().iter().map(|shard| (shard.id, shard.revision)).collect();
+    full.release().await;
+    wait_until("the copies are deleted", READY, || async { !has_copies(&cluster) }).await.unwrap();
+    client.put("1", "new").deadline(READY).await.unwrap();
+    client.delete("2").deadline(READY).await.unwrap();
+
+    let backup = client.backup_since(&base, |_| {}).await.unwrap();
+    let holders: BTreeSet<u16> = backup.shards().iter().map(|shard| shard.node.0 as u16).collect();
+    let has_index = |dir: &PathBuf| RealDisk.exists(&dir.join("index")).unwrap();
+    let finished =
+        || async { holders.iter().all(|&node| copies(&cluster, node).iter().any(has_index)) };
+    wait_until("every leader has a finished copy", READY, finished).await.unwrap();
+    let mut copied_bytes = 0;
+    for dir in holders.iter().flat_map(|&node| copies(&cluster, node)) {
+        for name in RealDisk.list(&dir).unwrap() {
+            copied_bytes += RealDisk.open(&dir.join(name), Open::Read).unwrap().len().unwrap();
+        }
+    }
+    assert!(copied_bytes < 16_000, "the copies have {copied_bytes} bytes");
+
+    let restarted = *holders.first().unwrap();
+    cluster.kill(restarted).unwrap();
+    cluster.start_node(restarted).unwrap();
+    let mut entries = Vec::new();
+    for (shard, &(_, revision)) in backup.shards().iter().zip(&base) {
+        let pages = backup.read(shard, Some(revision));
+        entries.extend(pages.map_ok(|page| page.entries).try_concat().await.unwrap());
+        if revision.0 > 0 {
+            let error = backup.read(shard, None).try_next().await.unwrap_err();
+            let is_refused =
+                matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == "omit_up_to");
+            assert!(is_refused, "{error}");
+        }
+    }
+    assert_eq!(entries.len(), 59);
+    let values: Vec<_> = entries.iter().filter_map(|entry| entry.value.clone()).collect();
+    assert_eq!(values, ["new"]);
+}
+
 /// Runs `kvctl` with `line` at node 3, until it says on standard error that it is waiting for a cut.
 async fn says_that_it_waits(cluster: &Cluster, line: &str) {
     let mut command = tokio::process::Command::new(KVCTL);

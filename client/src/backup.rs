@@ -104,9 +104,27 @@ impl Client {
     /// See [`Self::backup`].
     pub async fn backup_reporting(
         &self,
+        on_retry: impl FnMut(&str) + Send,
+    ) -> Result<Backup, Error> {
+        self.backup_since(&[], on_retry).await
+    }
+
+    /// Like [`Self::backup_reporting`], but the nodes need no disk space for the values up to the revisions in `base`.
+    /// [`Backup::read`] must then omit at least those, or it can fail with `BadRequest`. Not part of the stable API.
+    ///
+    /// # Errors
+    /// See [`Self::backup`].
+    #[doc(hidden)]
+    pub async fn backup_since(
+        &self,
+        base: &[(ShardId, Revision)],
         mut on_retry: impl FnMut(&str) + Send,
     ) -> Result<Backup, Error> {
-        let (reply, attempts) = Box::pin(nodes::take(self, &mut on_retry)).await?;
+        let mut revisions = Vec::with_capacity(base.len());
+        for (shard, revision) in base {
+            revisions.push(v1::BaseRevision { shard: shard.0, revision: revision.0 });
+        }
+        let (reply, attempts) = Box::pin(nodes::take(self, &revisions, &mut on_retry)).await?;
         let cluster = cluster_of(&reply.cluster_id)
             .map_err(|problem| invalid(format!("invalid reply to a backup: {problem}")))?;
         let shard = |shard: &v1::BackupShard| BackupShard {

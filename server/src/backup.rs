@@ -87,7 +87,10 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<v1::TakeBackupReply, Error> {
         let serving = self.serving(request.header.as_ref())?;
-        let coordinator = Coordinator::new(self, serving, hold_limit(request.hold_ms)?, deadline);
+        let hold = hold_limit(request.hold_ms)?;
+        // A leader's refusal would reach the caller as `NotReady`, which invites a retry.
+        pages::thinned_shards(&request.base)?;
+        let coordinator = Coordinator::new(self, serving, hold, request.base, deadline);
         let (done, taken) = oneshot::channel();
         // The attempt has its own task, so that it cleans up even if the caller disconnects.
         serving.env.tasks.spawn("backup coordinator", OnEnd::Ignore, async move {
@@ -110,7 +113,7 @@ impl BackupService {
             0 => mark_hold(serving.host.round_trip()),
             hold_ms => hold_limit(hold_ms)?,
         };
-        let coordinator = Coordinator::new(self, serving, hold, deadline);
+        let coordinator = Coordinator::new(self, serving, hold, Vec::new(), deadline);
         let (done, marked) = oneshot::channel();
         serving.env.tasks.spawn("mark coordinator", OnEnd::Ignore, async move {
             let result = Box::pin(coordinator.mark()).await;
@@ -198,7 +201,10 @@ impl BackupService {
         let mut reader = None;
         if !is_for_another(serving, node, request.relayed)? {
             let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-            reader = self.copies.reader(request.backup_id, request.shard, patience).await?;
+            reader = self
+                .copies
+                .reader(request.backup_id, request.shard, request.omit_up_to, patience)
+                .await?;
             if reader.is_none() {
                 let next = Some(request.cursor.unwrap_or_default());
                 return Ok(Response::new(v1::ReadBackupReply { entries: Vec::new(), next }));
@@ -206,7 +212,7 @@ impl BackupService {
         }
         let unsent = budget.reserve_reply(PAGE_BYTES, deadline).await?;
         let page = if let Some(reader) = reader {
-            let read = move || reader.page(request.cursor.unwrap_or_default(), request.omit_up_to);
+            let read = move || reader.page(request.cursor.unwrap_or_default());
             serving.env.blocking.run_io(read).await.map_err(|error| {
                 tracing::warn!(%error, "cannot read the copy of a backup");
                 copies::lost(format!("its copy cannot be read: {error}"))

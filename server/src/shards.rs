@@ -432,6 +432,14 @@ impl Machine for ShardMachine {
         snapshot::export(self.group, ShardId(file), row)
     }
 
+    fn thin(&self, row: Row, omit_up_to: u64) -> Result<Option<Row>, EngineError> {
+        snapshot::thin(row, omit_up_to)
+    }
+
+    fn min_thinned_bytes(&self, omit_up_to: &BTreeMap<u64, u64>) -> u64 {
+        snapshot::min_thinned_bytes(&self.applied.lock().states, omit_up_to)
+    }
+
     fn import(self: Arc<Self>) -> Box<dyn Import> {
         Box::new(snapshot::SnapshotImport::new(self))
     }

@@ -47,6 +47,7 @@ fn full_patience(client: &Client) -> Duration {
 /// Takes a cut, and returns it with the number of attempts. A hold that was too short is doubled.
 pub(super) async fn take(
     client: &Client,
+    base: &[v1::BaseRevision],
     on_retry: &mut (dyn FnMut(&str) + Send),
 ) -> Result<(v1::TakeBackupReply, u32), Error> {
     let (mut hold_ms, mut pause, started) = (DEFAULT_HOLD_MS, MIN_PAUSE, Instant::now());
@@ -57,7 +58,9 @@ pub(super) async fn take(
     loop {
         attempt += 1;
         let send = |channel, header, limits| -> ReplyFuture<_> {
-            let request = timed(v1::TakeBackupRequest { header: Some(header), hold_ms }, limits);
+            let message =
+                v1::TakeBackupRequest { header: Some(header), hold_ms, base: base.to_vec() };
+            let request = timed(message, limits);
             Box::pin(async move { BackupClient::new(channel).take(request).await })
         };
         let failure = match coordinators.call(client, span, span, send).await {
@@ -188,7 +191,9 @@ impl Nodes {
                 ErrorKind::BadRequest { field, message } if field == "backup_id" => {
                     return Err(not_ready(format!("node {node} has lost the backup: {message}")));
                 }
-                ErrorKind::BadRequest { field, .. } if field == "shard" => {
+                ErrorKind::BadRequest { field, .. }
+                    if field == "shard" || field == "omit_up_to" =>
+                {
                     return Err(Error::refused(error.kind));
                 }
                 ErrorKind::Unauthenticated | ErrorKind::Forbidden => return Err(error.into()),

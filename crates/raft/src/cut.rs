@@ -5,6 +5,9 @@
 //! each. The cut is a linearizable read of the whole group: it writes nothing to the log. A *mark* is a cut that keeps
 //! only the first row of each file, so it opens no view and needs neither a permit nor disk space.
 //!
+//! The files of an incremental backup are *thinned*: they lack the values up to a revision that the caller gives for
+//! each. Their size is unknown before the export, which therefore stops before it reaches the disk reserve (N4).
+//!
 //! # Invariants
 //!
 //! - The view has every write acknowledged before *T*, because it follows a read grant that was requested after *T*.
@@ -15,6 +18,7 @@
 //! - Cuts and marks are totally ordered, because the holds of a group exclude each other.
 //! - A hold lapses by itself, because the batcher knows its end.
 //! - The views are exported to files, and slow readers get only the files (E2).
+//! - A thinned file is never without its revision, even after a restart ([`CutFiles::omit_up_to`]).
 //!
 //! # Failure
 //!
@@ -60,15 +64,16 @@ impl Cuts {
         CutFiles::inherit(&self.snapshots).await
     }
 
-    /// The storage groups that this node could hold now.
+    /// The storage groups that this node could hold now. `omit_up_to` is as for [`Cut::files`].
     ///
     /// # Errors
     /// `NotReady` if the node has no room for their views or files.
-    pub async fn prepare(&self) -> Result<Vec<GroupId>, Error> {
+    pub async fn prepare(&self, omit_up_to: &BTreeMap<u64, u64>) -> Result<Vec<GroupId>, Error> {
         let groups = self.led_groups();
         if !groups.is_empty() {
             drop(self.cut_permit()?);
-            let bytes = groups.iter().map(|group| group.machine.min_snapshot_bytes()).sum();
+            let bytes =
+                groups.iter().map(|group| group.machine.min_thinned_bytes(omit_up_to)).sum();
             let checked = self.snapshots.check_cut_space(bytes).await;
             checked.map_err(|error| Error::not_ready(error.to_string()))?;
         }
@@ -283,10 +288,16 @@ impl Cut {
         self.store.run(read).await
     }
 
-    /// The files that [`Self::export`] will write. They keep `id`, and a time for each file.
+    /// The files that [`Self::export`] will write. They keep `id`, and a time for each file. Those with an id in
+    /// `omit_up_to` are thinned up to that revision, which must not be 0.
     #[must_use]
-    pub fn files(&self, id: u64, times_ms: BTreeMap<u64, u64>) -> CutFiles {
-        CutFiles::new(&self.store, id, times_ms)
+    pub fn files(
+        &self,
+        id: u64,
+        times_ms: BTreeMap<u64, u64>,
+        omit_up_to: BTreeMap<u64, u64>,
+    ) -> CutFiles {
+        CutFiles::new(&self.store, id, times_ms, omit_up_to)
     }
 
     /// Writes the views to `files` and closes them.
@@ -304,7 +315,8 @@ impl Cut {
             // Readers usually continue with the next higher id.
             let file = files.next_wanted().unwrap_or(ahead);
             if let Some(view) = pending.remove(&file) {
-                files.set_ready(view.export_file(&files.dir, file, &mut pace).await?);
+                let omit_up_to = files.omit_up_to(file);
+                files.set_ready(view.export_file(&files.dir, file, omit_up_to, &mut pace).await?);
                 last = file;
             }
         }

@@ -3,6 +3,7 @@
 //! Storage groups and the manager each implement [`Machine`]; `storage::state_machine` adapts it to openraft. A machine
 //! exports its state as snapshot files ([`FileSpec`]) and loads a snapshot through an [`Import`].
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -70,7 +71,7 @@ pub trait Import: Send {
     fn switched(self: Box<Self>);
 }
 
-/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`],
+/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`], [`Machine::thin`],
 /// [`Machine::look_up_hints`] and those that use an existing part, which may run at any time.
 pub trait Machine: Send + Sync + 'static {
     /// Applies the operations of one log entry, adding changes to `batch` and returning one reply per operation. An
@@ -177,6 +178,20 @@ pub trait Machine: Send + Sync + 'static {
     /// # Errors
     /// If the row is invalid.
     fn export(&self, file: u64, row: Row) -> Result<Row, EngineError>;
+
+    /// Reduces a snapshot row to the part that an incremental backup needs, if its base has the revision `omit_up_to`.
+    /// Like [`Machine::export`], it must not rely on the current state.
+    ///
+    /// # Errors
+    /// If the row is invalid.
+    fn thin(&self, row: Row, _omit_up_to: u64) -> Result<Option<Row>, EngineError> {
+        Ok(Some(row))
+    }
+
+    /// Like [`Machine::min_snapshot_bytes`], if the files with an id in `omit_up_to` are thinned.
+    fn min_thinned_bytes(&self, _omit_up_to: &BTreeMap<u64, u64>) -> u64 {
+        self.min_snapshot_bytes()
+    }
 
     /// Starts replacing the whole state with a snapshot. No entries are applied until the import ends.
     fn import(self: Arc<Self>) -> Box<dyn Import>;

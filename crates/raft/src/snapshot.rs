@@ -108,8 +108,8 @@ impl fmt::Debug for SnapshotContent {
 enum Purpose {
     /// For sending to another replica: throttled, and not made durable.
     Transfer(ThrottlePeriod),
-    /// Like `Transfer`, but for a backup, which cannot do without its files.
-    Backup,
+    /// Like `Transfer`, but for a backup, which cannot do without its files. A revision thins the rows.
+    Backup { omit_up_to: Option<u64> },
     /// For purging the log: unthrottled, as the log grows meanwhile.
     Checkpoint,
 }
@@ -226,16 +226,17 @@ impl SnapshotView {
         self.views.lock().iter().flat_map(|views| &views.parts).map(|part| part.id).collect()
     }
 
-    /// Writes one file to `dir`. The engine views stay open.
+    /// Writes one file to `dir`, with [`Machine::thin`] if there is a revision. The engine views stay open.
     pub(crate) async fn export_file(
         &self,
         dir: &SnapshotDir,
         id: u64,
+        omit_up_to: Option<u64>,
         pace: &mut ExportPace,
     ) -> io::Result<FileEntry> {
         let views = self.views.lock().clone().ok_or(io::ErrorKind::NotFound)?;
         let part = views.parts.iter().find(|part| part.id == id).ok_or(io::ErrorKind::NotFound)?;
-        self.copy_part(dir, part, Purpose::Backup, pace).await
+        self.copy_part(dir, part, Purpose::Backup { omit_up_to }, pace).await
     }
 
     /// The first row of each file, by id, or nothing after the export. Blocks on the engine.
@@ -272,7 +273,7 @@ impl SnapshotView {
         let mut files = Vec::with_capacity(views.parts.len());
         let period = match purpose {
             Purpose::Transfer(period) => period,
-            Purpose::Backup | Purpose::Checkpoint => ThrottlePeriod::NONE,
+            Purpose::Backup { .. } | Purpose::Checkpoint => ThrottlePeriod::NONE,
         };
         let mut pace = ExportPace::new(period, self.min_bytes);
         for part in &views.parts {
@@ -297,16 +298,24 @@ impl SnapshotView {
             writer.write(&file_head()).map(|()| writer)
         };
         let mut writer = self.store.run(begin).await?;
+        let omit_up_to = match purpose {
+            Purpose::Backup { omit_up_to } => omit_up_to,
+            Purpose::Transfer(_) | Purpose::Checkpoint => None,
+        };
         for (range, view) in &part.views {
             let mut rest = Some(range.clone());
             while let Some(range) = rest.take() {
                 // Check the free space again: the size estimate may be low, and other tasks also write to the disk.
                 let usable_bytes = match purpose {
                     Purpose::Transfer(_) => self.store.check_transfer_space(0).await?,
-                    Purpose::Backup | Purpose::Checkpoint => {
+                    Purpose::Backup { .. } | Purpose::Checkpoint => {
                         self.store.check_export_space(0).await?
                     }
                 };
+                if omit_up_to.is_some() {
+                    // The check before the cut could not count the changed values.
+                    self.store.check_cut_space(CHUNK_BYTES as u64).await?;
+                }
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
                 let syncs = matches!(purpose, Purpose::Checkpoint) || pace.period().is_active();
@@ -315,7 +324,14 @@ impl SnapshotView {
                 let (store, group) = (Arc::clone(&self.store), self.group);
                 let copy = move || {
                     let mut pay = store.pacer.meter(Some(group));
-                    let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer)?;
+                    let (rest, bytes) = copy_rows(
+                        machine.as_ref(),
+                        id,
+                        view.as_ref(),
+                        range,
+                        omit_up_to,
+                        &mut writer,
+                    )?;
                     // The kernel would write all chunks in one burst, behind which the log waits.
                     if syncs && writer.bytes() - before >= MIN_SYNCED_BYTES as u64 {
                         writer.sync()?;
@@ -323,10 +339,10 @@ impl SnapshotView {
                     if may_yield {
                         pay();
                     }
-                    Ok((writer, rest))
+                    Ok((writer, rest, bytes))
                 };
-                (writer, rest) = self.store.run(copy).await?;
-                let bytes = writer.bytes() - before;
+                let bytes;
+                (writer, rest, bytes) = self.store.run(copy).await?;
                 if !matches!(purpose, Purpose::Checkpoint) {
                     self.store.activity.copied(self.group, bytes);
                 }
@@ -337,19 +353,38 @@ impl SnapshotView {
     }
 }
 
-/// Writes about [`CHUNK_BYTES`] of `range` to the file and returns the remaining range.
+/// Copies about [`CHUNK_BYTES`] of `range` to the file. Returns the remaining range, and the size before thinning.
+///
+/// Chunks and their pace follow the bytes that are read, because a thinned copy reads as much as a whole one.
 fn copy_rows(
     machine: &dyn Machine,
     file: u64,
     view: &dyn View,
     range: Range<Bytes>,
+    omit_up_to: Option<u64>,
     writer: &mut FileWriter,
-) -> io::Result<Option<Range<Bytes>>> {
+) -> io::Result<(Option<Range<Bytes>>, u64)> {
     // The last rows end beyond the chunk.
     let mut out = BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let rest = read_rows(machine, file, view, range, &mut out)?;
+    let read_bytes = out.len() as u64;
+    if let Some(omit_up_to) = omit_up_to {
+        out = thin_rows(machine, out.freeze(), omit_up_to)?;
+    }
     writer.write(&out)?;
-    Ok(rest)
+    Ok((rest, read_bytes))
+}
+
+/// Applies [`Machine::thin`] to a chunk of whole rows in file format.
+fn thin_rows(machine: &dyn Machine, mut chunk: Bytes, omit_up_to: u64) -> io::Result<BytesMut> {
+    let mut out = BytesMut::new();
+    while !chunk.is_empty() {
+        let thinned = machine.thin(files::take_row(&mut chunk), omit_up_to);
+        if let Some((name, value)) = thinned.map_err(io::Error::other)? {
+            put_row(&mut out, &name, &value)?;
+        }
+    }
+    Ok(out)
 }
 
 /// Appends about [`CHUNK_BYTES`] of `range` to `out` in file format and returns the remaining range.

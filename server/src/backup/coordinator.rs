@@ -45,6 +45,8 @@ pub(super) struct Coordinator {
     serving: Arc<Serving>,
     id: u64,
     hold: Duration,
+    /// The base of an incremental backup. An older leader ignores it, and copies every value.
+    base: Vec<v1::BaseRevision>,
     deadline: Instant,
     /// Each leader's reply to *Prepare*, with the groups that it must hold. Empty until every group has a leader.
     leaders: Mutex<BTreeMap<NodeId, v1::ControlBackupReply>>,
@@ -57,6 +59,7 @@ impl Coordinator {
         service: &BackupService,
         serving: &Arc<Serving>,
         hold: Duration,
+        base: Vec<v1::BaseRevision>,
         deadline: Instant,
     ) -> Self {
         let (service, serving, id) =
@@ -66,6 +69,7 @@ impl Coordinator {
             serving,
             id,
             hold,
+            base,
             deadline,
             leaders: Mutex::default(),
             boots: Mutex::default(),
@@ -193,6 +197,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> (NodeId, Result<v1::ControlBackupReply, Error>) {
         let cluster_id = cluster_bytes(self.serving.host.options().own.cluster);
+        let needs_base = matches!(action, BackupAction::Prepare | BackupAction::Cut);
         let request = v1::ControlBackupRequest {
             header: Some(v1::RequestHeader { cluster_id, ..Default::default() }),
             backup_id: self.id,
@@ -203,6 +208,7 @@ impl Coordinator {
             hold_ms: u32::try_from(self.hold.as_millis()).unwrap_or(u32::MAX),
             stored: false,
             log_report: None,
+            base: if needs_base { self.base.clone() } else { Vec::new() },
         };
         let mut reply = self.service.serve_control(request, deadline).await;
         if let Ok(reply) = &mut reply

@@ -1,7 +1,7 @@
 //! This node's part of each backup: first a drain and a hold, then a copy of the groups that it led at the cut.
 //!
 //! One task per copy exports the views and then keeps the files, so a slow reader pins only disk space (E2). A mark
-//! ends with its hold, and leaves nothing behind.
+//! ends with its hold, and leaves nothing behind. The copy for an incremental backup lacks the values of its base.
 //!
 //! # Failure
 //!
@@ -98,14 +98,15 @@ impl Copies {
         match request.action() {
             BackupAction::Prepare => {
                 self.check_room()?;
-                reply = prepared(serving, &serving.host.cuts().prepare().await?);
+                let omit_up_to = pages::thinned_shards(&request.base)?;
+                reply = prepared(serving, &serving.host.cuts().prepare(&omit_up_to).await?);
             }
             BackupAction::PrepareMark => {
                 reply = prepared(serving, &serving.host.cuts().prepare_mark())
             }
             BackupAction::Drain => self.drain(serving, request).await?,
             BackupAction::Hold | BackupAction::HoldMark => self.hold(serving, request)?,
-            BackupAction::Cut => reply = self.cut(serving, id).await?,
+            BackupAction::Cut => reply = self.cut(serving, id, &request.base).await?,
             BackupAction::Mark => reply = self.mark(serving, id).await?,
             BackupAction::Renew => drop(self.touch(id)?),
             BackupAction::Release => {
@@ -211,8 +212,10 @@ impl Copies {
         self: &Arc<Self>,
         serving: &Serving,
         id: u64,
+        base: &[v1::BaseRevision],
     ) -> Result<v1::ControlBackupReply, Error> {
         let Some(Held::ForCopy(hold)) = self.take_hold(id) else { return Err(lapsed()) };
+        let omit_up_to = pages::thinned_shards(base)?;
         let cut = hold.cut().await?;
         let starts = cut.starts().await;
         let described = starts.and_then(|starts| pages::describe(serving.node, starts));
@@ -226,7 +229,8 @@ impl Copies {
             "took a cut for a backup"
         );
 
-        self.spawn(&serving.env.tasks, &serving.host, cut.files(id, shard_times_ms), Some(cut));
+        let files = cut.files(id, shard_times_ms, omit_up_to);
+        self.spawn(&serving.env.tasks, &serving.host, files, Some(cut));
         Ok(v1::ControlBackupReply { shards, write_pause_us, ..Default::default() })
     }
 
@@ -277,6 +281,7 @@ impl Copies {
         &self,
         id: u64,
         shard: u64,
+        omit_up_to: u64,
         patience: Duration,
     ) -> Result<Option<ShardReader>, Error> {
         let files = self.touch(id)?.files.lock().clone().map_err(lost)?;
@@ -286,8 +291,9 @@ impl Copies {
                 format!("this node did not copy shard {shard}"),
             ));
         };
+        pages::check_omitted(files.omit_up_to(shard), omit_up_to)?;
         let ready = timeout(patience.min(MAX_EXPORT_WAIT), files.await_file(shard)).await;
-        Ok(ready.ok().map(|()| ShardReader { files, shard, time_ms }))
+        Ok(ready.ok().map(|()| ShardReader { files, shard, time_ms, omit_up_to }))
     }
 }
 

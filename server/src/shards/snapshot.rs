@@ -27,11 +27,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::records::{self, HEAD, WRITER};
 use super::{ShardMachine, ShardState, shard_of, unreadable};
-use crate::stored::ShardHead;
+use crate::stored::{ShardHead, Value};
 use crate::writers::Writers;
 
 const DATA: u8 = 1;
 const RECORD: u8 = 2;
+/// The two length fields, the fixed part of the key, and the header of a stored value.
+const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
 
 /// One snapshot file per shard.
 pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> Vec<FileSpec> {
@@ -52,16 +54,48 @@ pub(super) fn first_rows(shards: &BTreeMap<ShardId, ShardState>) -> Vec<(u64, Ro
 
 /// A low estimate of the snapshot's size. It counts the data rows, the history and the request ids, but no other rows.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
-    let tables = |state: &ShardState| state.history.bytes() + state.request_ids.bytes();
-    shards.values().map(|state| state.head.min_snapshot_bytes() + tables(state)).sum()
+    shards.values().map(min_file_bytes).sum()
+}
+
+fn min_file_bytes(state: &ShardState) -> u64 {
+    state.head.min_snapshot_bytes() + state.history.bytes() + state.request_ids.bytes()
+}
+
+/// Like [`min_bytes`], if the shards in `omit_up_to` are thinned. Their keys and changed values are not counted,
+/// because a shard knows only the sum of all keys and values.
+pub(super) fn min_thinned_bytes(
+    shards: &BTreeMap<ShardId, ShardState>,
+    omit_up_to: &BTreeMap<u64, u64>,
+) -> u64 {
+    let bytes = |(shard, state): (&ShardId, &ShardState)| {
+        if omit_up_to.contains_key(&shard.0) {
+            state.head.keys * ROW_OVERHEAD_BYTES
+        } else {
+            min_file_bytes(state)
+        }
+    };
+    shards.iter().map(bytes).sum()
+}
+
+/// Keeps only the rows of keys, and empties the values that an incremental backup omits. Their headers stay.
+pub(super) fn thin((name, stored): Row, omit_up_to: u64) -> Result<Option<Row>, EngineError> {
+    if exported_key(&name).is_none() {
+        return Ok(None);
+    }
+    let found = Value::decode(stored.clone()).map_err(unreadable)?;
+    let omitted_bytes = if is_omitted(&found, omit_up_to) { found.value.len() } else { 0 };
+    Ok(Some((name, stored.slice(..stored.len() - omitted_bytes))))
+}
+
+/// Whether a backup omits the value, because its base at the revision `omit_up_to` has it. A base has no leased keys.
+pub(crate) fn is_omitted(found: &Value, omit_up_to: u64) -> bool {
+    found.lease.is_none() && found.revision.0 <= omit_up_to
 }
 
 impl ShardHead {
     /// A lower bound on the size of the shard's snapshot file.
     #[must_use]
     pub fn min_snapshot_bytes(&self) -> u64 {
-        /// The two length fields, the fixed part of the key, and the header of a stored value.
-        const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
         self.bytes + self.keys * ROW_OVERHEAD_BYTES
     }
 }

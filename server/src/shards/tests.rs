@@ -17,6 +17,7 @@ mod purge_and_advance;
 mod reads;
 mod request_ids;
 mod split;
+mod thinning;
 mod transactions;
 mod ttl_changes;
 mod usage;

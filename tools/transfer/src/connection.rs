@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use annulus_client::{Backup, Client, Error};
 use annulus_proto::v1::{PrefixGrant, WhoAmIReply};
-use annulus_types::token_of;
+use annulus_types::{Revision, ShardId, token_of};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
@@ -40,8 +40,13 @@ impl Connection {
     }
 }
 
-/// Takes a cut. If its attempts keep failing, tells `observer` the reason once.
-pub async fn take_cut(client: &Client, observer: &dyn Observer) -> Result<Backup, Error> {
+/// Takes a cut. If its attempts keep failing, tells `observer` the reason once. The cut may lack the values up to the
+/// revisions in `base`.
+pub async fn take_cut(
+    client: &Client,
+    base: &[(ShardId, Revision)],
+    observer: &dyn Observer,
+) -> Result<Backup, Error> {
     let (started, mut has_told) = (Instant::now(), false);
     let on_retry = |reason: &str| {
         if !has_told && started.elapsed() >= QUIET_WAIT {
@@ -51,7 +56,7 @@ pub async fn take_cut(client: &Client, observer: &dyn Observer) -> Result<Backup
                 .notice(&format!("warning: cannot take a consistent cut yet: {reason}; retrying"));
         }
     };
-    Box::pin(client.backup_reporting(on_retry)).await
+    Box::pin(client.backup_since(base, on_retry)).await
 }
 
 /// Watches report leases from the same state machine version that has atomic reads, and groups reach it one by one.

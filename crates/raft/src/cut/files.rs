@@ -2,10 +2,13 @@
 //!
 //! ```text
 //! backup-<id>-<n>/      among the snapshots; n as for those
-//!   <file>.rows         as in a snapshot
-//!   index               version u8 = 1 | crc32 of the rest u32 | id u64
-//!                       | per file: file u64 | bytes u64 | crc32 u32 | time_ms u64
+//!   <file>.rows         as in a snapshot, or thinned
+//!   index               version u8 | crc32 of the rest u32 | id u64
+//!                       | per file: file u64 | bytes u64 | crc32 u32 | time_ms u64 | in version 2: omit_up_to u64
 //! ```
+//!
+//! `omit_up_to` is 0 for a whole file. Only a cut with a thinned file has version 2. Releases up to 0.1.7 delete such a
+//! cut at startup, so they never take its files for whole ones.
 //!
 //! A file can be read as soon as it is *ready*: written, or verified after a restart. Files that readers wait for go
 //! first. The index is written last.
@@ -31,7 +34,8 @@ use crate::snapshot::files::{FileCursor, FileEntry, FileReader, invalid, verify_
 use crate::snapshot::store::{SnapshotDir, SnapshotStore};
 
 const INDEX: &str = "index";
-const VERSION: u8 = 1;
+const WHOLE_VERSION: u8 = 1;
+const THINNED_VERSION: u8 = 2;
 /// A sanity limit, far above the index size of a node that leads every shard.
 const MAX_INDEX_BYTES: u64 = 1024 * 1024;
 
@@ -45,17 +49,25 @@ pub struct CutFiles {
     wanted: watch::Sender<VecDeque<u64>>,
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 struct Index {
     id: u64,
     times_ms: BTreeMap<u64, u64>,
+    /// The revision of each thinned file.
+    omit_up_to: BTreeMap<u64, u64>,
     /// The files that an earlier process has written.
     inherited: BTreeMap<u64, FileEntry>,
 }
 
 impl CutFiles {
-    pub(super) fn new(store: &Arc<SnapshotStore>, id: u64, times_ms: BTreeMap<u64, u64>) -> Self {
-        let index = Index { id, times_ms, inherited: BTreeMap::new() };
+    pub(super) fn new(
+        store: &Arc<SnapshotStore>,
+        id: u64,
+        times_ms: BTreeMap<u64, u64>,
+        omit_up_to: BTreeMap<u64, u64>,
+    ) -> Self {
+        assert!(omit_up_to.values().all(|&revision| revision > 0), "0 stands for a whole file");
+        let index = Index { id, times_ms, omit_up_to, inherited: BTreeMap::new() };
         Self::with(store.reserve_cut_dir(id), index, false)
     }
 
@@ -87,6 +99,12 @@ impl CutFiles {
     #[must_use]
     pub fn time_ms(&self, file: u64) -> Option<u64> {
         self.index.times_ms.get(&file).copied()
+    }
+
+    /// The revision up to which `file` lacks its values, or `None` if it is whole.
+    #[must_use]
+    pub fn omit_up_to(&self, file: u64) -> Option<u64> {
+        self.index.omit_up_to.get(&file).copied()
     }
 
     /// Asks for one of the cut's files and waits until it is ready. Cancel-safe. It never resolves after a failure.
@@ -156,6 +174,7 @@ impl CutFiles {
 
 impl Index {
     fn encode(&self, files: &BTreeMap<u64, FileEntry>) -> Vec<u8> {
+        let version = if self.omit_up_to.is_empty() { WHOLE_VERSION } else { THINNED_VERSION };
         let mut body = self.id.to_be_bytes().to_vec();
         for (file, time_ms) in
             files.values().filter_map(|it| Some((it, self.times_ms.get(&it.id)?)))
@@ -164,21 +183,32 @@ impl Index {
             body.put_u64(file.bytes);
             body.put_u32(file.crc);
             body.put_u64(*time_ms);
+            if version == THINNED_VERSION {
+                body.put_u64(self.omit_up_to.get(&file.id).copied().unwrap_or(0));
+            }
         }
-        [&[VERSION], &crc32fast::hash(&body).to_be_bytes()[..], &body].concat()
+        [&[version], &crc32fast::hash(&body).to_be_bytes()[..], &body].concat()
     }
 
     fn decode(mut bytes: &[u8]) -> io::Result<Self> {
-        if bytes.try_get_u8()? != VERSION || bytes.try_get_u32()? != crc32fast::hash(bytes) {
+        let version = bytes.try_get_u8()?;
+        if !matches!(version, WHOLE_VERSION | THINNED_VERSION)
+            || bytes.try_get_u32()? != crc32fast::hash(bytes)
+        {
             return Err(invalid("unknown version or wrong checksum"));
         }
         let id = bytes.try_get_u64()?;
-        let mut index = Self { id, times_ms: BTreeMap::new(), inherited: BTreeMap::new() };
+        let mut index = Self { id, ..Self::default() };
         while !bytes.is_empty() {
             let id = bytes.try_get_u64()?;
             let entry = FileEntry { id, bytes: bytes.try_get_u64()?, crc: bytes.try_get_u32()? };
             index.inherited.insert(id, entry);
             index.times_ms.insert(id, bytes.try_get_u64()?);
+            if version == THINNED_VERSION
+                && let revision @ 1.. = bytes.try_get_u64()?
+            {
+                index.omit_up_to.insert(id, revision);
+            }
         }
         Ok(index)
     }
@@ -196,12 +226,19 @@ mod tests {
     #[test]
     fn index_has_a_fixed_layout_and_rejects_any_damage() {
         let inherited = BTreeMap::from([(2, FileEntry { id: 2, bytes: 3, crc: 4 })]);
-        let index = Index { id: 1, times_ms: BTreeMap::from([(2, 5)]), inherited };
-        let encoded = index.encode(&index.inherited);
+        let times_ms = BTreeMap::from([(2, 5)]);
+        let mut index = Index { id: 1, times_ms, omit_up_to: BTreeMap::new(), inherited };
         let body =
             b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x05";
-        assert_eq!(encoded, [&[1], &crc32fast::hash(body).to_be_bytes()[..], body].concat());
-        assert_eq!(Index::decode(&encoded).unwrap(), index);
+        check_layout(&index, 1, body);
+        index.omit_up_to.insert(2, 6);
+        check_layout(&index, 2, &[&body[..], b"\0\0\0\0\0\0\0\x06"].concat());
+    }
+
+    fn check_layout(index: &Index, version: u8, body: &[u8]) {
+        let encoded = index.encode(&index.inherited);
+        assert_eq!(encoded, [&[version], &crc32fast::hash(body).to_be_bytes()[..], body].concat());
+        assert_eq!(&Index::decode(&encoded).unwrap(), index);
         for at in 0..encoded.len() {
             let mut flipped = encoded.clone();
             flipped[at] ^= 1;

@@ -154,6 +154,13 @@ pub(crate) fn put_row(out: &mut BytesMut, name: &[u8], value: &[u8]) -> io::Resu
     Ok(())
 }
 
+/// Removes the first row from `rows`, without copying it. Only for the output of [`put_row`], never for input.
+pub(super) fn take_row(rows: &mut Bytes) -> Row {
+    let name_bytes = usize::from(rows.get_u16());
+    let value_bytes = rows.get_u32() as usize;
+    (rows.split_to(name_bytes), rows.split_to(value_bytes))
+}
+
 /// The lengths of the name and the value of the row at the start of `bytes`, if those fields are complete.
 fn row_lengths(mut bytes: &[u8]) -> Result<Option<(usize, usize)>, Malformed> {
     if bytes.len() < ROW_HEAD {

@@ -28,7 +28,7 @@ fn hold(cluster: &TestCluster, limit: Duration) -> Hold {
 
 async fn export(hold: Hold) -> Result<CutFiles, Error> {
     let cut = hold.cut().await?;
-    let files = cut.files(7, BTreeMap::from([(1, 99)]));
+    let files = cut.files(7, BTreeMap::from([(1, 99)]), BTreeMap::new());
     cut.export(&files).await.expect("the disk works");
     Ok(files)
 }
@@ -157,22 +157,22 @@ async fn at_most_two_cuts_have_views_and_exported_cuts_have_none() {
     let cluster = cluster_with_a_write(307, Weakened::default()).await;
     let first = hold(&cluster, ms(250)).cut().await.unwrap();
     let _second = hold(&cluster, ms(250)).cut().await.unwrap();
-    assert!(cluster.host(1).cuts().prepare().await.is_err());
+    assert!(cluster.host(1).cuts().prepare(&BTreeMap::new()).await.is_err());
     assert!(cluster.host(1).cuts().hold(&[GROUP], ms(250)).is_err());
-    let files = first.files(7, BTreeMap::new());
+    let files = first.files(7, BTreeMap::new(), BTreeMap::new());
     first.export(&files).await.unwrap();
-    assert_eq!(cluster.host(1).cuts().prepare().await, Ok(vec![GROUP]));
-    assert_eq!(cluster.host(2).cuts().prepare().await, Ok(Vec::new()));
+    assert_eq!(cluster.host(1).cuts().prepare(&BTreeMap::new()).await, Ok(vec![GROUP]));
+    assert_eq!(cluster.host(2).cuts().prepare(&BTreeMap::new()).await, Ok(Vec::new()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_does_not_prepare_a_cut_that_would_use_its_disk_reserve() {
     let cluster = cluster_with_a_write(310, Weakened::default()).await;
     cluster.disk(1).set_space(200 << 20, 1 << 30);
-    let error = cluster.host(1).cuts().prepare().await.unwrap_err();
+    let error = cluster.host(1).cuts().prepare(&BTreeMap::new()).await.unwrap_err();
     assert!(error.to_string().contains("the backup needs"), "{error}");
     cluster.disk(1).set_space(300 << 20, 1 << 30);
-    assert_eq!(cluster.host(1).cuts().prepare().await, Ok(vec![GROUP]));
+    assert_eq!(cluster.host(1).cuts().prepare(&BTreeMap::new()).await, Ok(vec![GROUP]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -211,7 +211,7 @@ async fn requested_file_is_exported_first_and_can_be_read_before_the_others() {
         cluster.group(1).propose(ShardId(1), body, TIMEOUT).await.unwrap();
     }
     let cut = hold(&cluster, ms(250)).cut().await.unwrap();
-    let files = cut.files(7, BTreeMap::new());
+    let files = cut.files(7, BTreeMap::new(), BTreeMap::new());
     let read = async {
         files.await_file(2).await;
         assert_eq!(files.rows(2, FileCursor::default()).unwrap().0.len(), 1);
@@ -243,6 +243,60 @@ async fn pages_return_every_row_once_and_are_checked_against_the_file_checksum()
     assert!(files.rows(1, FileCursor { crc: !last.crc, ..last }).is_err());
     assert!(files.rows(1, FileCursor { offset: u64::MAX, ..last }).is_err());
     assert!(files.rows(9, FileCursor::default()).is_err());
+}
+
+/// Has 2 MiB in the registers `a` and `z`, at revision 1 and in different files, and `b` at revision 2.
+async fn cluster_with_old_values(seed: u64) -> TestCluster {
+    let cluster = Box::pin(TestCluster::new(1, seed, Weakened::default())).await;
+    for name in ["a", "z"] {
+        let body = Bytes::from(format!("{name}={}1", "0".repeat(1 << 20)));
+        cluster.group(1).propose(ShardId(1), body, TIMEOUT).await.expect("the cluster works");
+    }
+    cluster.propose(1, "b", 2, TIMEOUT).await.expect("the cluster works");
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn thinned_file_lacks_old_values_and_keeps_its_revision_through_a_restart() {
+    let mut cluster = cluster_with_old_values(315).await;
+    let cut = hold(&cluster, ms(250)).cut().await.unwrap();
+    let files = cut.files(7, BTreeMap::from([(1, 99), (2, 99)]), BTreeMap::from([(1, 1)]));
+    cut.export(&files).await.unwrap();
+    assert!(files.keep_for_restart());
+    drop(files);
+    cluster.stop(1, Crash::Kill).await;
+    cluster.restart(1, Rows::Kept).await.unwrap();
+
+    let [files] = cluster.host(1).cuts().inherit().await.try_into().ok().unwrap();
+    assert_eq!((files.omit_up_to(1), files.omit_up_to(2)), (Some(1), None));
+    tokio::join!(files.verify(), files.await_file(1), files.await_file(2)).0.unwrap();
+    let (thinned, next) = files.rows(1, FileCursor::default()).unwrap();
+    assert_eq!(thinned, [("a".into(), "".into()), ("b".into(), "2".into())]);
+    assert_eq!(next, None);
+    let (whole, _) = files.rows(2, FileCursor::default()).unwrap();
+    assert_eq!(whole[0].1.len(), (1 << 20) + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn thinned_cut_needs_no_room_for_old_values_but_stops_before_the_reserve() {
+    let cluster = cluster_with_old_values(316).await;
+    let (cuts, omit_up_to) = (cluster.host(1).cuts(), BTreeMap::from([(1, 1), (2, 1)]));
+    let mut free_mib = 200;
+    cluster.disk(1).set_space(free_mib << 20, 1 << 30);
+    while cuts.prepare(&omit_up_to).await.is_err() {
+        free_mib += 1;
+        assert!(free_mib < 1_024, "a thinned cut must fit on an empty disk");
+        cluster.disk(1).set_space(free_mib << 20, 1 << 30);
+    }
+    assert!(cuts.prepare(&BTreeMap::new()).await.is_err(), "a whole copy must not fit");
+
+    for (free_mib, fits) in [(free_mib + 2, true), (free_mib - 1, false)] {
+        cluster.disk(1).set_space(free_mib << 20, 1 << 30);
+        let cut = hold(&cluster, ms(250)).cut().await.unwrap();
+        let files = cut.files(7, BTreeMap::new(), omit_up_to.clone());
+        let failure = cut.export(&files).await.err().map(|error| error.kind());
+        assert_eq!(failure, (!fits).then_some(std::io::ErrorKind::StorageFull), "{free_mib} MiB");
+    }
 }
 
 fn hold_for_mark(cluster: &TestCluster) -> Result<HeldGroups, Error> {

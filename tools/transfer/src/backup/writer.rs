@@ -3,7 +3,8 @@
 //! Invariants:
 //! - The manifest is written after all files are durable. A backup without one is incomplete.
 //! - All records are those of one cut. If a node loses its copy, a new cut is taken.
-//! - An incremental backup whose chain fails its check becomes a full backup.
+//! - An incremental backup whose chain fails its check becomes a full backup. That takes a new cut, because the nodes
+//!   have left the base's values out of their copies.
 //! - A backup changes other backups only to mark them as damaged, or to remove those that were abandoned.
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use annulus_client::{Backup, BackupShard, Client, Error, ErrorKind};
 use annulus_runtime::{Clock, Env};
+use annulus_types::{Revision, ShardId};
 
 use super::catalog::{self, Chain, MAX_CHAIN};
 use super::configuration::capture;
@@ -74,14 +76,23 @@ pub async fn take(connection: &Connection, dest: &Dest, options: &Options) -> Re
     // This also proves that the destination is writable before the cluster pauses its writes.
     let _claim = dest.begin(&id).await?;
     let files = Files::new(dest, &id, &options.packing);
-    let mut writer =
-        Writer { dest, id: &id, options, files, base: None, parts: Vec::new(), cut: None, notes };
+    let mut writer = Writer {
+        dest,
+        id: &id,
+        options,
+        files,
+        base: None,
+        full_reason: None,
+        parts: Vec::new(),
+        cut: None,
+        notes,
+    };
     let copied = tokio::select! {
         biased;
         () = dest.observer().cancelled() => Err(Error::refused(ErrorKind::Cancelled)),
         copied = Box::pin(writer.run(&connection.client, &ids, configuration)) => copied,
     };
-    let Writer { cut, notes, files, .. } = writer;
+    let Writer { cut, notes, files, full_reason, .. } = writer;
     let stored = match copied {
         // A write that fails may still take effect, so the files stay.
         Ok(manifest) => dest.write(&id, MANIFEST, manifest.encode()).await.map(|()| manifest),
@@ -92,7 +103,7 @@ pub async fn take(connection: &Connection, dest: &Dest, options: &Options) -> Re
                 && StorageFailure::of(&error).is_none();
             let removed = dest.remove_unused(&id, |file| file != MARKER || is_settled);
             let _ = tokio::time::timeout(CLEAN_UP_TIME, removed).await;
-            Err(error)
+            Err(explain_full(error, full_reason))
         }
     };
     let write_pause = cut.as_ref().map(Backup::write_pause).unwrap_or_default();
@@ -107,6 +118,16 @@ pub async fn take(connection: &Connection, dest: &Dest, options: &Options) -> Re
     Ok(Taken { summary: Summary::of(&manifest), write_pause, notes })
 }
 
+/// A full copy may not fit on nodes that have room for an incremental one, so its failure says why it was needed.
+fn explain_full(mut error: Error, full_reason: Option<String>) -> Error {
+    if let ErrorKind::NotReady { reason } = &mut error.kind
+        && let Some(full_reason) = full_reason
+    {
+        *reason = format!("{reason}; a full backup is needed, because {full_reason}");
+    }
+    error
+}
+
 struct Writer<'a> {
     dest: &'a Dest,
     id: &'a BackupId,
@@ -114,6 +135,8 @@ struct Writer<'a> {
     files: Files<'a>,
     /// The base of an incremental backup.
     base: Option<Manifest>,
+    /// Why an incremental backup has no base.
+    full_reason: Option<String>,
     parts: Vec<Part>,
     /// The cut that is being copied, which the caller must finish or release.
     cut: Option<Backup>,
@@ -132,22 +155,40 @@ impl Writer<'_> {
         }
         let configuration = self.files.store(CONFIGURATION.to_owned(), configuration).await?;
         let (mut fruitless, mut furthest) = (0, 0);
-        let lineage = Box::pin(Lineage::load(self.dest, client.routes().await?.cluster)).await?;
+        let cluster = client.routes().await?.cluster;
+        if let Some(base) = &self.base
+            && let Err(reason) = check_source(base, &cluster.to_string(), &self.options.packing)
+        {
+            self.drop_base(reason);
+        }
+        let lineage = Box::pin(Lineage::load(self.dest, cluster)).await?;
         self.notes.extend(lineage.warning.clone());
         let mut earlier_boots = Vec::new();
+        let mut rollbacks = 0;
         loop {
-            let cut = self.cut.insert(take_cut(client, self.dest.observer()).await?);
+            if let Some(cut) = self.cut.take() {
+                cut.release().await;
+            }
+            let base = self.base_revisions();
+            let cut = self.cut.insert(take_cut(client, &base, self.dest.observer()).await?);
             let keys: u64 = cut.shards().iter().map(|shard| shard.keys).sum();
             let mut empty = describe(cut, self.id, &self.options.packing, &configuration);
             let mut mark = Mark::of(&empty);
             Box::pin(lineage.admit(self.dest, &mut mark, cut.boots())).await?;
-            empty.rollbacks = mark.history.rollbacks();
+            // New writes may hide the rollback that an earlier cut has shown.
+            rollbacks = mark.history.rollbacks().max(rollbacks);
+            empty.rollbacks = rollbacks;
             if boots::have_lost(cut.boots(), &earlier_boots) {
                 self.parts.clear();
             }
             earlier_boots = mark.boots;
             let error = match self.copy_and_check(empty).await {
-                Ok(manifest) => {
+                Ok(None) => {
+                    assert!(self.base.is_none(), "only a dropped base resets the limit on cuts");
+                    (fruitless, furthest) = (0, 0);
+                    continue;
+                }
+                Ok(Some(manifest)) => {
                     if let leased @ 1.. = keys.saturating_sub(manifest.contents.keys) {
                         self.notes.push(format!("keys with a lease are not backed up: {leased}"));
                     }
@@ -161,9 +202,6 @@ impl Writer<'_> {
             let saw_restore = self.files.saw_restore.load(Ordering::Relaxed);
             if saw_restore || !error.is_retryable() || fruitless >= MAX_FRUITLESS_CUTS {
                 return Err(error);
-            }
-            if let Some(cut) = self.cut.take() {
-                cut.release().await;
             }
             self.notes.push(format!("continued with a new cut: {error}"));
         }
@@ -187,32 +225,38 @@ impl Writer<'_> {
         Ok(())
     }
 
+    fn base_revisions(&self) -> Vec<(ShardId, Revision)> {
+        let shards = self.base.iter().flat_map(|base| &base.shards);
+        shards.map(|shard| (ShardId(shard.id), Revision(shard.revision))).collect()
+    }
+
     fn drop_base(&mut self, reason: &str) {
         self.base = None;
+        self.full_reason = Some(reason.to_owned());
         self.parts.clear();
         self.notes.push(format!("took a full backup, because {reason}"));
     }
 
-    /// Copies the current cut. `empty` is its manifest without records.
-    async fn copy_and_check(&mut self, empty: Manifest) -> Result<Manifest, Error> {
+    /// Copies the current cut. `empty` is its manifest without records. Returns `None` after dropping the base.
+    async fn copy_and_check(&mut self, empty: Manifest) -> Result<Option<Manifest>, Error> {
         if let Some(Err(reason)) = self.base.as_ref().map(|base| check_base(base, &empty)) {
             self.drop_base(reason);
+            return Ok(None);
         }
-        loop {
-            let cut = self.cut.as_ref().ok_or_else(|| internal("the backup has no cut"))?;
-            if self.parts.is_empty() {
-                self.parts = Part::divide(cut.shards());
+        let cut = self.cut.as_ref().ok_or_else(|| internal("the backup has no cut"))?;
+        if self.parts.is_empty() {
+            self.parts = Part::divide(cut.shards());
+        }
+        let base = self.base.as_ref();
+        let mut manifest = Manifest { base: base.map(|base| base.id.clone()), ..empty };
+        self.files.copy(cut, base, &mut self.parts, &mut manifest).await?;
+        match self.check(manifest).await {
+            Err(error) if self.base.is_some() => {
+                let problem = damage(&error).or_else(|| self.dest.obstacle(&error));
+                self.drop_base(problem.unwrap_or(&error.kind.to_string()));
+                Ok(None)
             }
-            let base = self.base.as_ref();
-            let mut manifest = Manifest { base: base.map(|base| base.id.clone()), ..empty.clone() };
-            self.files.copy(cut, base, &mut self.parts, &mut manifest).await?;
-            match self.check(manifest).await {
-                Err(error) if self.base.is_some() => {
-                    let problem = damage(&error).or_else(|| self.dest.obstacle(&error));
-                    self.drop_base(problem.unwrap_or(&error.kind.to_string()));
-                }
-                checked => return checked,
-            }
+            checked => checked.map(Some),
         }
     }
 
@@ -255,17 +299,25 @@ fn describe(cut: &Backup, id: &BackupId, packing: &Packing, configuration: &Data
     }
 }
 
+/// The part of [`check_base`] that needs no cut.
+fn check_source(base: &Manifest, cluster: &str, packing: &Packing) -> Result<(), &'static str> {
+    if base.cluster != cluster {
+        Err("the previous backup is from another cluster")
+    } else if base.packing != *packing {
+        Err("the previous backup has other settings for compression or encryption")
+    } else {
+        Ok(())
+    }
+}
+
 /// Checks that `next` continues the history of `base`, so that `base` has every value with an older version.
 pub(super) fn check_base(base: &Manifest, next: &Manifest) -> Result<(), &'static str> {
     let layout = |shard: &Shard| (shard.id, shard.first_token, shard.last_token);
     let any = |is: fn(&Shard, &Shard) -> bool| {
         base.shards.iter().zip(&next.shards).any(|(old, new)| is(old, new))
     };
-    if base.cluster != next.cluster {
-        Err("the previous backup is from another cluster")
-    } else if base.packing != next.packing {
-        Err("the previous backup has other settings for compression or encryption")
-    } else if !base.shards.iter().map(layout).eq(next.shards.iter().map(layout)) {
+    check_source(base, &next.cluster, &next.packing)?;
+    if !base.shards.iter().map(layout).eq(next.shards.iter().map(layout)) {
         Err("the shards have changed since the previous backup")
     // A base without epochs is usable only if the shard has never been recovered.
     } else if any(|old, new| new.recovery_epoch != Some(old.recovery_epoch.unwrap_or(0))) {

@@ -48,7 +48,7 @@ pub async fn send_pages(
         match start {
             Start::Scan(token) => Box::pin(scan(client, range.clone(), token, &sender)).await,
             Start::Cut(observer) => {
-                let taken = take_cut(client, observer).await?;
+                let taken = take_cut(client, &[], observer).await?;
                 Box::pin(read_cut(cut.insert(taken), &range, &sender)).await
             }
         }

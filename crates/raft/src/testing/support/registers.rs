@@ -121,6 +121,16 @@ impl Machine for Registers {
         Ok((Bytes::copy_from_slice(name), value))
     }
 
+    /// A register's number stands for its revision.
+    fn thin(&self, (name, value): Row, omit_up_to: u64) -> Result<Option<Row>, EngineError> {
+        let is_old = text(&value).parse::<u64>().expect("a number") <= omit_up_to;
+        Ok(Some((name, if is_old { Bytes::new() } else { value })))
+    }
+
+    fn min_thinned_bytes(&self, omit_up_to: &BTreeMap<u64, u64>) -> u64 {
+        if omit_up_to.is_empty() { self.min_snapshot_bytes() } else { 0 }
+    }
+
     fn import(self: Arc<Self>) -> Box<dyn Import> {
         Box::new(Incoming { engine: Arc::clone(&self.0), rows: Vec::new() })
     }
