@@ -529,14 +529,15 @@ impl Engine for FjallEngine {
         forgotten.map_err(|error| EngineError::failed("delete its list of holes", error))
     }
 
-    fn scrub(&self, position: u64) -> Option<u64> {
-        let table = {
+    fn scrub(&self, files: Range<u64>) -> Option<Range<u64>> {
+        let (table, newest) = {
             let version = self.shared.keyspace.tree.current_version();
-            let later = version.iter_tables().filter(|table| table.id() >= position);
-            later.min_by_key(|table| table.id())?.clone()
+            let pending = || version.iter_tables().filter(|table| files.contains(&table.id()));
+            let oldest = pending().min_by_key(|table| table.id())?;
+            (oldest.clone(), pending().map(|table| table.id()).max()?)
         };
         self.shared.findings.verify(&table);
-        Some(table.id() + 1)
+        Some(table.id() + 1..newest + 1)
     }
 
     fn sample_lookups(&self) -> LookupTimes {

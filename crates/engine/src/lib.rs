@@ -294,8 +294,10 @@ pub trait Engine: Send + Sync + Debug {
         Ok(())
     }
 
-    /// Verifies one file. Start a pass with 0 and continue with the result, which is `None` at the end.
-    fn scrub(&self, _position: u64) -> Option<u64> {
+    /// Verifies the oldest file with an id in `files`, and returns the ids that remain, or `None` at the end of the pass.
+    ///
+    /// Start a pass with `0..u64::MAX`. It leaves newer files to the next one, so it ends however fast they are written.
+    fn scrub(&self, _files: Range<u64>) -> Option<Range<u64>> {
         None
     }
 

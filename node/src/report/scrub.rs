@@ -5,17 +5,18 @@
 //! are still intact. A replica that differs from the majority is no longer trusted, and the manager replaces it.
 //!
 //! After each file or group, the scrubber sleeps 20 times as long as the check took. That limits it to about 5% of the
-//! disk's time.
+//! disk's time. Merges can write tables faster than that, so a pass covers only the tables that exist when it checks
+//! the first. A table that is merged before its turn has its blocks checked by that merge.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_raft::Group;
 use annulus_runtime::Env;
+use annulus_types::limits::MAX_VERIFY_DEADLINE;
 
 use crate::view::ClusterView;
 
-const COMPARE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The sleep after each check, as a multiple of its duration.
 const SLEEP_FACTOR: u32 = 20;
 
@@ -28,10 +29,10 @@ pub(crate) async fn run(env: Env, view: Arc<ClusterView>, interval: Duration) {
             let log = host.wal().clone();
             drop(throttled(&env, env.blocking.run(move || log.scrub(number))).await);
         }
-        let mut next = Some(0);
-        while let Some(position) = next {
+        let mut next = Some(0..u64::MAX);
+        while let Some(files) = next {
             let engine = Arc::clone(host.engine());
-            let verified = env.blocking.run(move || engine.scrub(position));
+            let verified = env.blocking.run(move || engine.scrub(files));
             next = throttled(&env, verified).await.ok().flatten();
         }
         if !host.engine().is_crash_safe() {
@@ -55,9 +56,10 @@ async fn throttled<T>(env: &Env, work: impl Future<Output = T>) -> T {
 }
 
 async fn compare(group: &Group) {
-    match Box::pin(group.verify_voters(COMPARE_TIMEOUT)).await {
+    // The digest of a large group may take hours. A comparison that makes no progress ends much sooner.
+    match Box::pin(group.verify_voters(MAX_VERIFY_DEADLINE)).await {
         Ok(comparison) => Box::pin(group.distrust_outvoted(&comparison)).await,
         // Leadership has moved, or the node is busy with other comparisons.
-        Err(error) => tracing::debug!(group = %group.id(), %error, "skipped a replica comparison"),
+        Err(error) => tracing::info!(group = %group.id(), %error, "skipped a replica comparison"),
     }
 }

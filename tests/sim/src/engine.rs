@@ -328,7 +328,7 @@ impl Engine for EngineHandle {
         self.if_alive(|state| state.holes.forget_mended())
     }
 
-    fn scrub(&self, _position: u64) -> Option<u64> {
+    fn scrub(&self, _files: Range<u64>) -> Option<Range<u64>> {
         self.holes.find_all();
         None
     }

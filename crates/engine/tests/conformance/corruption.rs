@@ -169,7 +169,7 @@ fn bad_block_fails_only_its_reads_and_is_mended_at_the_next_open() {
     assert_eq!(get(&engine, "row/01499"), Some(bytes("the new value")));
     put(&engine, &[(bytes("row/01499"), bytes("the new value"))]);
     engine.make_durable().expect("the engine keeps running");
-    std::iter::successors(Some(0), |position| engine.scrub(*position)).for_each(drop);
+    std::iter::successors(Some(0..u64::MAX), |rest| engine.scrub(rest.clone())).for_each(drop);
     let found = engine.damage();
     assert!(matches!(&found[..], [it] if it.file == table && !it.is_mended), "{found:?}");
     drop(engine);
@@ -225,4 +225,20 @@ fn flip_throughout(source: &TestDir, rows: &[Row], table: &Path) {
         }
     }
     assert!(with_hole > 0 && without_hole > 0, "{with_hole} with a hole, {without_hole} without");
+}
+
+#[test]
+fn scrub_ends_although_merges_write_tables_faster_than_it_verifies_them() {
+    let test_dir = with_tables();
+    let engine = open(&test_dir).expect("open");
+    engine.reclaim_space().expect("merge the tables");
+    let tables = RealDisk.list(&test_dir.engine().join("keyspaces/1/tables")).expect("tables");
+    let mut rest = engine.scrub(0..u64::MAX);
+    assert!(rest.is_some(), "the pass must verify a table");
+    for _ in &tables {
+        put(&engine, &numbered("row/", 10));
+        engine.reclaim_space().expect("write a newer table");
+        rest = rest.and_then(|rest| engine.scrub(rest));
+    }
+    assert_eq!(rest, None, "the pass began with {} tables", tables.len());
 }
