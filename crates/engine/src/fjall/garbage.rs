@@ -1,21 +1,29 @@
 //! Estimates the dead bytes of each table, and picks the tables to sweep.
 //!
-//! Counting tombstones is not enough, because one tombstone may hide ten bytes or a megabyte. The survey samples evenly
-//! spaced offsets in each file, and follows the last row of the block at each offset. A row is dead if a newer table
-//! hides it, or if it is a tombstone that hides nothing. A wrong estimate costs only work or space, because a sweep
-//! decides each row itself.
+//! Counting tombstones is not enough, because one tombstone may hide ten bytes or a megabyte. The survey therefore
+//! samples bytes: it picks one from each sixteenth of a file, and follows the row that holds it. A row is dead if a
+//! newer table hides it, or if it is a tombstone that hides nothing. A wrong estimate costs only work or space, because
+//! a sweep decides each row itself.
+//!
+//! The positions are pseudo-random. Records often have a fixed layout, so a fixed position in each block or file could
+//! always hit the same part of a record, and miss all the others.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::File;
 
-use lsm_tree::{Memtable, Result, SeqNo, Slice, Table, TableId};
+use annulus_runtime::Random;
+use lsm_tree::table::KeyedBlockHandle;
+use lsm_tree::{InternalValue, Memtable, Result, SeqNo, Slice, Table, TableId};
 
 use super::room::Room;
 use super::tables::{LAST_LEVEL, Tables, bytes_of, keys, newest};
 use super::{sweep, table_file};
 
 const SAMPLES: u64 = 16;
-/// One update reads the indexes of at most this many tables, so that a large tree's merges need not wait.
+/// A block ends with the row that takes it past a few KiB, so one above this size consists almost entirely of that row.
+const MAX_READ_BLOCK_BYTES: u32 = 64 << 10;
+/// One update samples at most this many tables, so that a large tree's merges need not wait.
 const MAX_NEW_TABLES: usize = 64;
 /// A sweep has all its tables open at once.
 const MAX_SWEPT_TABLES: usize = 16;
@@ -171,15 +179,18 @@ impl Survey {
     }
 }
 
-/// Reads the index of a table in the run at `depth`, bypassing the block cache.
+/// Samples a table in the run at `depth`. Its index and blocks bypass the block cache.
 fn sample(tables: &Tables, depth: usize, table: &Table) -> Result<Vec<(Slice, Fate)>> {
-    let blocks = table_file::data_blocks(table, &table_file::open(&table.path)?)?;
+    let file = table_file::open(&table.path)?;
+    let blocks = table_file::data_blocks(table, &file)?;
+    let random = Random::seeded(table.id());
+    let file_bytes = table.metadata.file_size;
     let mut samples = Vec::new();
     for number in 0..SAMPLES {
-        let offset = table.metadata.file_size * (2 * number + 1) / (2 * SAMPLES);
+        let offset = (number * file_bytes + random.below(file_bytes)) / SAMPLES;
         let block = &blocks[blocks.partition_point(|block| *block.offset() <= offset) - 1];
-        // A part of the index would keep all of it in memory.
-        let key = Slice::from(&block.end_key()[..]);
+        // A part of the index or of a block would keep all of it in memory.
+        let key = Slice::from(&pick_key(table, &file, block, &random)[..]);
         // Sweeping a fence would only write another.
         let is_tombstone = table.tombstone_count() > 0
             && !sweep::is_fence(&key)
@@ -188,4 +199,28 @@ fn sample(tables: &Tables, depth: usize, table: &Table) -> Result<Vec<(Slice, Fa
         samples.push((key, if is_tombstone { Fate::Tombstone } else { Fate::Live }));
     }
     Ok(samples)
+}
+
+/// Picks the key of one of the block's rows, with a probability that is proportional to the row's size.
+fn pick_key(table: &Table, file: &File, block: &KeyedBlockHandle, random: &Random) -> Slice {
+    if block.size() > MAX_READ_BLOCK_BYTES {
+        return block.end_key().clone();
+    }
+    let rows = match table_file::block_rows(table, file, block) {
+        Ok(rows) => rows,
+        Err(error) => {
+            // Reads and the periodic verification report damage. It must not stop the estimates for other blocks.
+            tracing::warn!(table = table.id(), %error, "could not sample a block; using its last key");
+            return block.end_key().clone();
+        }
+    };
+    let row_bytes = |row: &InternalValue| (row.key.user_key.len() + row.value.len()) as u64;
+    let mut position = random.below(rows.iter().map(row_bytes).sum());
+    for row in rows {
+        if position < row_bytes(&row) {
+            return row.key.user_key;
+        }
+        position -= row_bytes(&row);
+    }
+    unreachable!("the position lies within the block's rows")
 }

@@ -132,16 +132,15 @@ fn read_rows(
     table: &Table,
     mut keep: impl FnMut(InternalValue) -> lsm_tree::Result<()>,
 ) -> lsm_tree::Result<Vec<Range<Bytes>>> {
-    let (keys, compression) = (&table.metadata.key_range, table.metadata.data_block_compression);
+    let keys = &table.metadata.key_range;
     let file = open(&table.path)?;
     let Some(blocks) = retried(|| data_blocks(table, &file))? else {
         return read_without_index(table, keep);
     };
     let (mut holes, mut previous) = (Vec::<Range<Bytes>>::new(), keys.min());
     for handle in &blocks {
-        if let Some(block) = retried(|| Block::from_file(&file, *handle.as_ref(), compression))? {
-            let block = DataBlock::new(block);
-            block.iter().try_for_each(|row| keep(row.materialize(block.as_slice())))?;
+        if let Some(rows) = retried(|| block_rows(table, &file, handle))? {
+            rows.into_iter().try_for_each(&mut keep)?;
         } else {
             let adjacent = holes.pop_if(|hole| hole.end[..] > previous[..]);
             let start = adjacent.map_or_else(|| Bytes::copy_from_slice(previous), |it| it.start);
@@ -171,6 +170,17 @@ fn read_without_index(
         keep(row)?;
     }
     Ok(Vec::new())
+}
+
+/// Reads the rows of one data block.
+pub(super) fn block_rows(
+    table: &Table,
+    file: &File,
+    handle: &KeyedBlockHandle,
+) -> lsm_tree::Result<Vec<InternalValue>> {
+    let compression = table.metadata.data_block_compression;
+    let block = DataBlock::new(Block::from_file(file, *handle.as_ref(), compression)?);
+    Ok(block.iter().map(|row| row.materialize(block.as_slice())).collect())
 }
 
 /// Reads the index, which has two levels if it is partitioned.

@@ -68,6 +68,33 @@ fn estimate_depends_on_dead_bytes_and_not_on_the_number_of_keys() {
 }
 
 #[test]
+fn estimate_sees_the_deletion_of_either_part_of_records_with_a_fixed_layout() {
+    // In the first layout, every block ends with a second part. In the other, a sixteenth of a table is exactly one record.
+    for (records, part_bytes, table_bytes) in
+        [(1_000, [3_072, 1_200], 256 << 10), (64, [70_000, 70_000], 16 * 140_000)]
+    {
+        for deleted_part in [0, 1] {
+            with_store(16 << 20, |store| {
+                let keys = |part: u32| (0..records).map(move |record| 2 * record + part);
+                store.put(keys(0), part_bytes[0]);
+                store.put(keys(1), part_bytes[1]);
+                store.settle(table_bytes);
+                store.delete(keys(deleted_part));
+                store.flush();
+                let mut survey = Survey::default();
+                survey.update(&store.tables()).unwrap();
+                let found = survey.estimate(store.tables().all());
+                let dead_bytes = u64::from(records) * part_bytes[deleted_part as usize];
+                assert!(
+                    found.deleted.abs_diff(dead_bytes) < found.bytes / 5,
+                    "part {deleted_part} of {part_bytes:?}: {found:?}"
+                );
+            });
+        }
+    }
+}
+
+#[test]
 fn queues_take_little_more_than_their_backlog() {
     with_store(MEMTABLE_BYTES, |store| {
         let mut compactor = Compactor::new(store.shared);
