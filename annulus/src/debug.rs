@@ -166,7 +166,7 @@ fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
     let (identity, _lock) = lock(env, dir)?;
     let mut replicas = Vec::new();
     for (kind, path) in engine_dirs(env, dir)? {
-        let engine = annulus_engine::open(kind, &path, annulus_engine::DEFAULT_MEMORY_BYTES)?;
+        let engine = annulus_engine::open(kind, &path, annulus_engine::Resources::default())?;
         if let Some(damage) = engine.damage().first() {
             let file = damage.file.display();
             bail!("{file} was corrupt; start the node once, or run `annulus debug salvage`");
@@ -316,7 +316,7 @@ mod tests {
         let engine = annulus_engine::open(
             EngineKind::Fjall,
             &dir.path().join("engine-fjall"),
-            annulus_engine::DEFAULT_MEMORY_BYTES,
+            annulus_engine::Resources::default(),
         );
         let engine = engine.unwrap();
         let token = token_of(user_key.as_bytes());

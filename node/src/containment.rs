@@ -152,8 +152,8 @@ impl Containment {
         };
         let Some(unrepaired) = cluster.unrepaired_groups(own.0) else { return false };
         let bytes: u64 = disk.damaged_copies.iter().map(|copy| copy.bytes).sum();
-        let reserve = space::reserve(&self.local.options, disk.disk_total_bytes);
-        if !unrepaired.is_empty() && disk.disk_free_bytes >= bytes + 2 * reserve {
+        let reserve = space::reserve(&self.local.options).on(disk.disk_total_bytes);
+        if !unrepaired.is_empty() && disk.disk_free_bytes >= bytes + reserve.tight() {
             return false;
         }
         for group in unrepaired {

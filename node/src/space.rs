@@ -1,7 +1,6 @@
 //! Monitors free disk space, limits writes when it runs out, and keeps the ballast file at its size (N4).
 //!
-//! The reserve is the space that the node may still need after it stops accepting new data: two log segments, the
-//! engine's unwritten rows, a flush, and two compactions. It is not preallocated, so other programs on the same disk
+//! [`DiskReserve`] defines the reserve and its thresholds. It is not preallocated, so other programs on the same disk
 //! can use it up.
 //!
 //! A new replica makes the engine compact the node's other data too. That is what the reserve is for, so the space of
@@ -15,13 +14,15 @@ use std::time::Duration;
 
 use annulus_engine::{EngineKind, EngineStats, FjallOptions};
 use annulus_proto::v1;
-use annulus_raft::{COMPACTION_BYTES, DiskSpace, Host};
+use annulus_raft::{DiskSpace, Host};
 use annulus_runtime::Env;
 use annulus_runtime::disk::Space;
+use annulus_types::DiskReserve;
 
 use crate::Options;
 use crate::data_dir::ballast;
 use crate::local::Local;
+use crate::memory::MemoryBudget;
 use crate::store::Store;
 
 /// The interval between free space checks, short enough for a disk that fills at a few hundred megabytes per second.
@@ -35,20 +36,20 @@ const FLUSH_DISK_DIVISOR: u64 = 16;
 /// Compactions are attributed to a new replica until this long after it has become a voter.
 const COMPACTION_GRACE_US: u64 = 60_000_000;
 
-/// Returns the bytes to keep free for deletions on a disk of `total` bytes.
-pub(crate) fn reserve(options: &Options, total: u64) -> u64 {
-    let memory = options.memory;
-    let needed = 2 * options.log.segment_bytes
-        + memory.backlog as u64
-        + 4 * FjallOptions::within(memory.engine).memtable_bytes
-        + COMPACTION_BYTES;
-    needed.min(total / 4)
+/// The node's reserve on a large disk.
+pub(crate) fn reserve(options: &Options) -> DiskReserve {
+    reserve_for(options.memory, options.log.segment_bytes)
+}
+
+fn reserve_for(memory: MemoryBudget, segment_bytes: u64) -> DiskReserve {
+    let memtable_bytes = FjallOptions::within(memory.engine).memtable_bytes;
+    DiskReserve::for_settings(segment_bytes, memory.backlog as u64, memtable_bytes)
 }
 
 /// Measures the disk of a node that is starting. Blocks on the disk.
 pub(crate) fn measure(env: &Env, options: &Options) -> Option<v1::NodeSpace> {
     let space = env.disk.space(&options.data_dir).ok()?;
-    let reserve_bytes = reserve(options, space.total);
+    let reserve_bytes = reserve(options).on(space.total).bytes();
     Some(v1::NodeSpace {
         free_bytes: space.free,
         reserve_bytes,
@@ -58,11 +59,16 @@ pub(crate) fn measure(env: &Env, options: &Options) -> Option<v1::NodeSpace> {
 
 /// Classifies the free space. Leaving a low-space state requires about an eighth more than its threshold, so that the
 /// state does not flap with every write.
-fn classify(was: DiskSpace, free: u64, reserve: u64) -> DiskSpace {
+fn classify(was: DiskSpace, free: u64, reserve_bytes: u64) -> DiskSpace {
+    if reserve_bytes == 0 {
+        // The file system does not report its size.
+        return DiskSpace::Ample;
+    }
+    let reserve = DiskReserve::reported(reserve_bytes);
     let level_for = |free: u64| match free {
-        free if free < reserve / 4 => DiskSpace::None,
-        free if free < reserve => DiskSpace::Reserve,
-        free if free < 2 * reserve => DiskSpace::Little,
+        free if free < reserve.exhausted() => DiskSpace::None,
+        free if free < reserve.bytes() => DiskSpace::Reserve,
+        free if free < reserve.tight() => DiskSpace::Little,
         _ => DiskSpace::Ample,
     };
     level_for(free).min(was.max(level_for(free - free / 8)))
@@ -119,7 +125,7 @@ async fn grow_ballast(local: &Local, space: Space, engine_bytes: u64) {
     }
     let memtable_bytes = FjallOptions::within(options.memory.engine).memtable_bytes;
     let flush_bytes = flush_bytes(engine_bytes, memtable_bytes, space.total);
-    let room_bytes = ballast_room(space.free, reserve(options, space.total));
+    let room_bytes = ballast_room(space.free, reserve(options).on(space.total).bytes());
     let env = local.env.clone();
     let dir = options.data_dir.clone();
     let grow = move || ballast::grow(&env, &dir, flush_bytes, room_bytes);
@@ -161,7 +167,7 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
         let Ok(Ok((space, compaction_bytes))) = local.env.blocking.run(read).await else {
             continue;
         };
-        let reserve_bytes = reserve(&local.options, space.total);
+        let reserve_bytes = reserve(&local.options).on(space.total).bytes();
         free_level = classify_after_copy(free_level, space.free, compaction_bytes, reserve_bytes);
         // sled has no runs or memtables, and reads its directory to report its size.
         let is_sled = local.options.engine == EngineKind::Sled;
@@ -206,6 +212,47 @@ fn log_level_change(level: DiskSpace, free_bytes: u64, is_compaction_deferred: b
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn default_settings_give_the_reserve_that_is_assumed_for_older_nodes() {
+        let segment_bytes = annulus_wal::Options::default().segment_bytes;
+        let reserve = reserve_for(MemoryBudget::default_budget(), segment_bytes);
+        assert_eq!(reserve, DiskReserve::DEFAULT);
+    }
+
+    #[test]
+    fn thresholds_keep_their_order_with_all_settings_and_disks() {
+        let memories = (6..=16).map(|power| MemoryBudget::of(MIB << power));
+        let settings = memories.flat_map(|memory| [(memory, MIB), (memory, 128 * MIB)]);
+        for (memory, segment_bytes) in settings {
+            for disk_bytes in (9..=22).map(|power| MIB << power) {
+                let reserve = reserve_for(memory, segment_bytes).on(disk_bytes);
+                let optional_work = [
+                    reserve.bytes(),
+                    reserve.left_by_backup(),
+                    reserve.left_by_rewrite(),
+                    reserve.left_by_retention(),
+                    reserve.critical(),
+                ];
+                assert!(optional_work.is_sorted(), "{reserve:?}: {optional_work:?}");
+                let limits = [
+                    reserve.exhausted(),
+                    reserve.left_by_locks(),
+                    reserve.left_by_snapshot(),
+                    reserve.bytes(),
+                    reserve.urgent(),
+                    reserve.tight(),
+                ];
+                assert!(limits.is_sorted_by(|low, high| low < high), "{reserve:?}: {limits:?}");
+                assert!(reserve.tight() <= reserve.critical(), "{reserve:?} warns too late");
+                let at_lock_floor =
+                    classify(DiskSpace::None, reserve.left_by_locks(), reserve.bytes());
+                assert_eq!(at_lock_floor, DiskSpace::Reserve, "{reserve:?}");
+            }
+        }
+    }
 
     #[test]
     fn free_space_is_classified_with_hysteresis() {

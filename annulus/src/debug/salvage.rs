@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_engine::{DEFAULT_MEMORY_BYTES, Engine, key};
+use annulus_engine::{Engine, Resources, key};
 use annulus_runtime::Env;
 use annulus_server::shards::damage::{self, DamagedCopy};
 use annulus_server::stored::{ShardHead, Value};
@@ -142,7 +142,7 @@ pub fn salvage(env: &Env, args: &Args) -> Result<Report> {
     if *kind == annulus_engine::EngineKind::Fjall {
         annulus_engine::fjall::mark_suspect(dir);
     }
-    let engine = annulus_engine::open(*kind, dir, DEFAULT_MEMORY_BYTES)?;
+    let engine = annulus_engine::open(*kind, dir, Resources::default())?;
     annulus_node::contain_damage(env, &args.data_dir, &*engine, &wal)?;
 
     let mut report = Report::default();

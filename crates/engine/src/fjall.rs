@@ -71,6 +71,7 @@ use std::{fmt, io, thread};
 use ::fjall::compaction::filter::Factory;
 use ::fjall::{AbstractTree as _, Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
 use annulus_runtime::{Disk as _, RealDisk};
+use annulus_types::DiskReserve;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
@@ -132,6 +133,8 @@ pub struct FjallOptions {
     pub memtable_bytes: u64,
     /// The oldest journals are flushed and deleted when all journals together exceed this size. At least 64 MiB.
     pub max_journal_bytes: u64,
+    /// The node's disk reserve, near which compactions stay small and sweeps become eager.
+    pub reserve: DiskReserve,
 }
 
 impl Default for FjallOptions {
@@ -156,6 +159,7 @@ impl FjallOptions {
                 .saturating_sub(RESIDENT_MEMTABLES * memtable_bytes),
             memtable_bytes,
             max_journal_bytes: (8 * memtable_bytes).max(MIN_JOURNAL_BYTES),
+            reserve: DiskReserve::DEFAULT,
         }
     }
 

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use annulus_types::DiskReserve;
+
 use crate::fjall::{FjallEngine, FjallOptions};
 use crate::memory::MemoryEngine;
 use crate::sled::{SledEngine, SledOptions};
@@ -60,8 +62,21 @@ impl FromStr for EngineKind {
 /// The default memory budget for an engine's caches and unflushed rows, in bytes.
 pub const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 
-/// Opens or creates the engine in `dir`, with a memory budget of about `memory_bytes`. The memory engine starts empty
-/// and ignores both `dir` and the budget.
+/// The memory that an engine may use, and the disk space that its node keeps free.
+#[derive(Clone, Copy, Debug)]
+pub struct Resources {
+    /// The approximate budget for caches and unflushed rows.
+    pub memory_bytes: u64,
+    pub reserve: DiskReserve,
+}
+
+impl Default for Resources {
+    fn default() -> Self {
+        Self { memory_bytes: DEFAULT_MEMORY_BYTES, reserve: DiskReserve::DEFAULT }
+    }
+}
+
+/// Opens or creates the engine in `dir`. The memory engine starts empty, and ignores both `dir` and `resources`.
 ///
 /// # Errors
 /// [`EngineError::DoesNotOpen`] if the directory is corrupt, including when the engine panics while opening.
@@ -69,10 +84,14 @@ pub const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 pub fn open(
     kind: EngineKind,
     dir: &Path,
-    memory_bytes: u64,
+    resources: Resources,
 ) -> Result<Arc<dyn Engine>, EngineError> {
+    let Resources { memory_bytes, reserve } = resources;
     Ok(match kind {
-        EngineKind::Fjall => Arc::new(FjallEngine::open(dir, FjallOptions::within(memory_bytes))?),
+        EngineKind::Fjall => {
+            let options = FjallOptions { reserve, ..FjallOptions::within(memory_bytes) };
+            Arc::new(FjallEngine::open(dir, options)?)
+        }
         EngineKind::Sled => {
             // sled uses far more memory than the size of its cache.
             let options = SledOptions { cache_bytes: memory_bytes / 2, ..SledOptions::default() };

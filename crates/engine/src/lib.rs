@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub use self::fjall::{FjallEngine, FjallOptions};
-pub use self::kind::{DEFAULT_MEMORY_BYTES, EngineKind, UnknownEngine, open};
+pub use self::kind::{DEFAULT_MEMORY_BYTES, EngineKind, Resources, UnknownEngine, open};
 pub use self::lookup_meter::LookupTimes;
 pub use self::memory::MemoryEngine;
 pub use self::quarantine::{Opened, open_or_quarantine};

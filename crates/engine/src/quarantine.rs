@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use annulus_runtime::Disk;
 
-use crate::kind::{EngineKind, open};
+use crate::kind::{EngineKind, Resources, open};
 use crate::{Engine, EngineError};
 
 #[derive(Clone, Debug)]
@@ -34,9 +34,9 @@ pub fn open_or_quarantine(
     disk: &dyn Disk,
     kind: EngineKind,
     dir: &Path,
-    memory_bytes: u64,
+    resources: Resources,
 ) -> Result<Opened, EngineError> {
-    let reason = match open(kind, dir, memory_bytes) {
+    let reason = match open(kind, dir, resources) {
         Ok(engine) => return Ok(Opened { engine, quarantined: None }),
         Err(EngineError::DoesNotOpen { reason, .. }) => reason,
         Err(error) => return Err(error),
@@ -50,7 +50,7 @@ pub fn open_or_quarantine(
         reason = %reason,
         "the engine failed to open; its directory was quarantined and replaced by an empty one"
     );
-    let engine = open(kind, dir, memory_bytes)?;
+    let engine = open(kind, dir, resources)?;
     Ok(Opened { engine, quarantined: Some(target) })
 }
 

@@ -5,6 +5,7 @@
 //! token ([`session`]): client and server share its encoding, and it is opaque to everything in between.
 
 pub mod counter;
+pub mod disk;
 pub mod error;
 pub mod features;
 pub mod halt;
@@ -19,6 +20,7 @@ pub mod routes;
 pub mod session;
 pub mod token;
 
+pub use disk::DiskReserve;
 pub use error::{Error, ErrorKind, MayHaveApplied};
 pub use ids::{
     ClusterId, Epoch, GroupId, NamespaceId, NodeId, ReplicaId, Revision, ShardId, TableVersion,

@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_engine::{Engine, EngineKind};
+use annulus_engine::{Engine, EngineKind, Resources};
 use annulus_runtime::{Disk, Env};
 use annulus_server::Tables;
 use annulus_server::shards::damage;
 use annulus_wal::{Wal, Writer};
 use anyhow::Context as _;
 
-use crate::Options;
 use crate::data_dir::corruption::CorruptionLog;
+use crate::{Options, space};
 
 /// Returns the directories of the log and of the engine.
 fn dirs(options: &Options) -> [PathBuf; 2] {
@@ -46,16 +46,17 @@ pub(crate) fn open_engine(
         return Ok(Arc::clone(engine));
     }
     let [_, dir] = dirs(options);
-    let memory = options.memory.engine;
+    let resources =
+        Resources { memory_bytes: options.memory.engine, reserve: space::reserve(options) };
     // sled is rebuilt from checkpoint files. If those are unusable too, their replicas stay closed, and the quarantined
     // directory remains for repair.
     if is_only_copy && options.engine != EngineKind::Sled {
-        let opened = annulus_engine::open(options.engine, &dir, memory);
+        let opened = annulus_engine::open(options.engine, &dir, resources);
         let advice = "no other node has a copy of this data: back up the directory before you attempt a repair";
         return stop_on_failure(env, opened.context(advice)?);
     }
     let opened =
-        annulus_engine::open_or_quarantine(env.disk.as_ref(), options.engine, &dir, memory);
+        annulus_engine::open_or_quarantine(env.disk.as_ref(), options.engine, &dir, resources);
     let opened = opened.with_context(|| dir.display().to_string())?;
     if let Some(quarantined) = opened.quarantined {
         tracing::warn!(

@@ -91,7 +91,7 @@ impl Forecaster {
         };
         // The log's present size does not matter, because a nearly full node shortens it.
         let log_bytes = view.opening_host().map_or(0, |host| host.wal().stats().bytes_on_disk);
-        let reserve = space::reserve(options, disk.total);
+        let reserve = space::reserve(options).on(disk.total).bytes();
         let usable = if disk.free < reserve { 0 } else { disk.free + log_bytes + stored_bytes };
         let limit_bytes = usable.saturating_sub(reserve + options.log_budget.min(reserve) / 4);
         let shards = all.iter().map(|shard| shard.id.0).collect();

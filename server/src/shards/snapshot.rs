@@ -23,6 +23,7 @@ use annulus_engine::key::{self, PREFIX_BYTES, Prefix};
 use annulus_engine::{Batch, EngineError, Row};
 use annulus_raft::{FileSpec, Import};
 use annulus_types::{GroupId, ShardId};
+use annulus_types::disk::SNAPSHOT_ROW_OVERHEAD_BYTES;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::records::{self, HEAD, WRITER};
@@ -32,8 +33,6 @@ use crate::writers::Writers;
 
 const DATA: u8 = 1;
 const RECORD: u8 = 2;
-/// The two length fields, the fixed part of the key, and the header of a stored value.
-const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
 
 /// One snapshot file per shard.
 pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> Vec<FileSpec> {
@@ -69,7 +68,7 @@ pub(super) fn min_thinned_bytes(
 ) -> u64 {
     let bytes = |(shard, state): (&ShardId, &ShardState)| {
         if omit_up_to.contains_key(&shard.0) {
-            state.head.keys * ROW_OVERHEAD_BYTES
+            state.head.keys * SNAPSHOT_ROW_OVERHEAD_BYTES
         } else {
             min_file_bytes(state)
         }
@@ -96,7 +95,7 @@ impl ShardHead {
     /// A lower bound on the size of the shard's snapshot file.
     #[must_use]
     pub fn min_snapshot_bytes(&self) -> u64 {
-        self.bytes + self.keys * ROW_OVERHEAD_BYTES
+        self.bytes + self.keys * SNAPSHOT_ROW_OVERHEAD_BYTES
     }
 }
 

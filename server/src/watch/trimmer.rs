@@ -24,7 +24,7 @@ use annulus_proto::v1;
 use annulus_raft::Group;
 use annulus_types::features::TRIM_HISTORY_VERSION;
 use annulus_types::token::MICRO_SLICES;
-use annulus_types::{Revision, ShardId};
+use annulus_types::{DiskReserve, Revision, ShardId};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
@@ -71,8 +71,12 @@ impl Shortage {
     }
 }
 
+fn is_tight(disk: &v1::NodeSpace) -> bool {
+    disk.reserve_bytes > 0 && disk.free_bytes < DiskReserve::reported(disk.reserve_bytes).tight()
+}
+
 fn is_urgent(disk: &v1::NodeSpace) -> bool {
-    disk.free_bytes / 3 < disk.reserve_bytes / 2
+    disk.reserve_bytes > 0 && disk.free_bytes < DiskReserve::reported(disk.reserve_bytes).urgent()
 }
 
 pub(super) async fn run(serving: &ServingCell, feeds: &Feeds) {
@@ -127,7 +131,7 @@ fn short_disks(serving: &Serving, group: &Group) -> Vec<v1::NodeSpace> {
     let members = group.membership().members;
     let voters = members.iter().filter(|member| member.voter);
     let disks = voters.filter_map(|voter| serving.host.space_of(voter.node));
-    disks.filter(|disk| disk.is_full || disk.free_bytes / 2 < disk.reserve_bytes).collect()
+    disks.filter(|disk| disk.is_full || is_tight(disk)).collect()
 }
 
 /// Trims each shard up to its revision. An entry removes only some rows, so this repeats while it makes progress.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use annulus_engine::{DEFAULT_MEMORY_BYTES, EngineError, open_or_quarantine};
+use annulus_engine::{EngineError, Resources, open_or_quarantine};
 use annulus_runtime::{Disk, Open, RealDisk};
 
 use crate::fixture::{TestDir, Variant, all, bytes, get, put};
@@ -27,7 +27,7 @@ pub fn corrupt_directory_is_quarantined(variant: Variant) {
     let dir = test_dir.engine();
     for number in 1..=2 {
         fill_with_garbage(&dir);
-        let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES)
+        let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, Resources::default())
             .expect("open engine");
         let quarantine = sibling(&dir, &format!(".damaged-{number}"));
         assert_eq!(opened.quarantined.as_deref(), Some(&*quarantine));
@@ -39,7 +39,7 @@ pub fn corrupt_directory_is_quarantined(variant: Variant) {
         put(&*opened.engine, &[(bytes("key"), bytes("value"))]);
         opened.engine.make_durable().expect("make durable");
         drop(opened);
-        let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES)
+        let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, Resources::default())
             .expect("reopen engine");
         assert_eq!(opened.quarantined, None);
         assert_eq!(get(&*opened.engine, "key"), Some(bytes("value")));
@@ -51,11 +51,11 @@ pub fn corrupt_directory_is_quarantined(variant: Variant) {
 pub fn locked_directory_is_not_quarantined(variant: Variant) {
     let test_dir = TestDir::new();
     let dir = test_dir.engine();
-    let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES)
+    let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, Resources::default())
         .expect("open engine");
     put(&*opened.engine, &[(bytes("key"), bytes("value"))]);
 
-    let second = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES);
+    let second = open_or_quarantine(&RealDisk, variant.kind(), &dir, Resources::default());
     assert!(matches!(second, Err(EngineError::Failed { .. })), "{second:?}");
     assert!(!RealDisk.exists(&sibling(&dir, ".damaged-1")).expect("exists"));
     put(&*opened.engine, &[(bytes("key"), bytes("other"))]);
