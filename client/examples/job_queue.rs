@@ -1,4 +1,5 @@
-//! A job queue: a producer appends jobs, and two workers share them. Each job's result is stored exactly once.
+//! A job queue: a producer appends jobs, and two workers share them. Each job's result is stored exactly once,
+//! unless the disks are full.
 //!
 //! A worker locks a job while it runs it. If the worker dies, its lock expires and the job is still in the queue.
 //!
@@ -8,7 +9,7 @@
 //! cargo run -p annulus-client --example job_queue -- [HOST:PORT]...
 //! ```
 
-use annulus_client::{Client, Error, KeyRange};
+use annulus_client::{Client, Error, ErrorKind, KeyRange};
 use futures_util::TryStreamExt as _;
 
 // The common `{jobs}` tag lets one batch change a job and its result, fenced by the job's lock.
@@ -57,8 +58,17 @@ async fn work(client: &Client, worker: &'static str) -> Result<u64, Error> {
         // Another worker may have finished the job since the scan.
         if client.get(job.key.clone()).await?.value.is_some() {
             println!("{worker}: {:?}", job.value);
-            let finish = client.batch().delete(job.key).put(format!("{RESULTS}{number}"), worker);
-            finish.fence(lock.fence()).await?;
+            let result_key = format!("{RESULTS}{number}");
+            let finish = client.batch().delete(job.key.clone()).put(result_key, worker);
+            match finish.fence(lock.fence()).await {
+                Ok(_) => {}
+                // A full disk accepts locks and deletions, so the queue can drain if its results go elsewhere.
+                Err(error) if matches!(error.kind, ErrorKind::DiskFull) => {
+                    eprintln!("the disk is full; the result of job {number} is {worker:?}");
+                    client.delete(job.key).fence(lock.fence()).await?;
+                }
+                Err(error) => return Err(error),
+            }
             finished += 1;
         }
         lock.release().await?;

@@ -77,6 +77,8 @@ use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
 use crate::writers::OpId;
 
+/// A full disk refuses leased keys with larger values like any other data.
+const MAX_LOCK_VALUE_BYTES: usize = 1_024;
 /// Upper bound on the encoded size of an operation without its [`Operation::payload_bytes`].
 const MAX_FIXED_BYTES: usize = 40;
 
@@ -301,6 +303,20 @@ impl Op {
     /// The lease that a put or compare-and-swap attaches its key to.
     pub(crate) fn attached_lease(&self) -> Option<LeaseKey> {
         if let Self::Leased(leased) = self.unfenced() { Some(leased.lease) } else { None }
+    }
+
+    /// Whether taking or awaiting a lock may need the operation. A full disk admits these for longer, so that workers
+    /// can drain a queue (N4). Nodes cannot tell locks from other leased keys, so any small one counts.
+    pub(crate) fn may_be_lock(&self) -> bool {
+        match self.unfenced() {
+            Self::GrantLease(_) => true,
+            Self::Leased(leased) => matches!(
+                &*leased.op,
+                Self::Put(Put { value, .. }) | Self::Cas(Cas { value, .. })
+                    if value.len() <= MAX_LOCK_VALUE_BYTES
+            ),
+            _ => false,
+        }
     }
 
     /// The lease whose keys the operation deletes.

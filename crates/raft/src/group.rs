@@ -156,6 +156,27 @@ impl Group {
         Ok(())
     }
 
+    /// Like [`Self::check_growth`] for the small writes of locks, which may use part of the disk reserve.
+    ///
+    /// # Errors
+    /// See [`Self::check_growth`].
+    pub fn check_lock_growth(&self) -> Result<(), Error> {
+        let limits = &self.replica.disk_limits;
+        if limits.has_room_for_locks.load(Ordering::Relaxed) && !limits.rejects_entries() {
+            return Ok(());
+        }
+        self.check_growth()
+    }
+
+    /// The free space that this replica lacked for the last snapshot that it was offered, or 0 if it has applied
+    /// anything since.
+    #[must_use]
+    pub fn missing_snapshot_bytes(&self) -> u64 {
+        let shortage = *self.replica.disk_limits.snapshot_shortage.lock();
+        let applied_index = self.replica.progress.applied().id.index;
+        if shortage.applied_index == applied_index { shortage.missing_bytes } else { 0 }
+    }
+
     /// Whether this replica refuses entries and leadership, because its disk is full (N4).
     #[must_use]
     pub fn has_full_disk(&self) -> bool {

@@ -138,6 +138,7 @@ impl Diagnostics {
     pub(crate) fn own(&self) -> v1::NodeDiagnostics {
         let (host, clock) = (self.view.opening_host(), &self.local.env.clock);
         let space = self.local.env.disk.space(&self.local.options.data_dir).ok();
+        let reserve = crate::space::reserve(&self.local.options);
         let has_metrics = self.local.options.observer.has_metrics;
         let [reads, writes] = self.observer.totals().map(|totals| has_metrics.then_some(totals));
         let slowness = *self.slowness.lock();
@@ -161,6 +162,7 @@ impl Diagnostics {
             millicores: cgroup::millicores(&cgroup::read).unwrap_or(0),
             disk_free_bytes: space.map_or(0, |space| space.free),
             disk_total_bytes: space.map_or(0, |space| space.total),
+            disk_reserve_bytes: space.map_or(0, |space| reserve.on(space.total).bytes()),
             replicas: host.as_deref().map(lags).unwrap_or_default(),
             reads,
             writes,
@@ -205,6 +207,8 @@ fn lags(host: &Host) -> Vec<v1::ReplicaLag> {
             applied_index: status.applied_index,
             staleness_us: group.staleness_bound_us(),
             queued_operations: group.queued().0 as u64,
+            rejects_entries: group.has_full_disk(),
+            missing_snapshot_bytes: group.missing_snapshot_bytes(),
         }
     });
     lags.collect()

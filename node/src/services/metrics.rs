@@ -20,7 +20,7 @@ use crate::report::health::Readiness;
 use crate::report::monitor::{Assessment, Monitor};
 use crate::store::Store;
 use crate::view::{ClusterView, ManagerLeader};
-use crate::{Options, process, space};
+use crate::{Options, process};
 
 /// The sources of the metrics page.
 pub(crate) struct Metrics {
@@ -43,7 +43,7 @@ impl Metrics {
         let samples = Samples(Registry::new());
         let own = in_place(|| self.diagnostics.own());
         samples.node(&local.info, &self.readiness, &self.peer_connections, &own)?;
-        samples.storage(&local.options, view, &own)?;
+        samples.storage(view, &own)?;
         samples.slowness(own.slowness)?;
         samples.engine(&self.store)?;
         // A starting node has not loaded all of its shards yet.
@@ -264,12 +264,7 @@ impl Samples {
         Ok(())
     }
 
-    fn storage(
-        &self,
-        options: &Options,
-        view: &ClusterView,
-        own: &v1::NodeDiagnostics,
-    ) -> Result<()> {
+    fn storage(&self, view: &ClusterView, own: &v1::NodeDiagnostics) -> Result<()> {
         let wal_bytes = view.opening_host().map_or(0, |host| host.wal().stats().bytes_on_disk);
         for (name, help, value) in [
             ("annulus_disk_free_bytes", "Free disk space.", own.disk_free_bytes),
@@ -277,7 +272,7 @@ impl Samples {
             (
                 "annulus_disk_reserve_bytes",
                 "Free space below which the node accepts only deletions.",
-                space::reserve(options, own.disk_total_bytes),
+                own.disk_reserve_bytes,
             ),
             (
                 "annulus_node_slow_disk",

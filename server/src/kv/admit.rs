@@ -108,6 +108,8 @@ pub(super) struct Write {
     pub(super) shard: Option<ShardId>,
     /// Whether the operation needs disk space (N4).
     pub(super) grows: bool,
+    /// Whether it may take that space from the reserve, because a lock may need it.
+    pub(super) may_be_lock: bool,
     /// The number of requests that the write adds to its shard's load.
     pub(super) requests: usize,
     /// The lease that the write attaches its key to.
@@ -141,6 +143,7 @@ impl Write {
             scattered: op.scattered_tokens(),
             shard: None,
             grows: op.grows(),
+            may_be_lock: op.may_be_lock(),
             requests: op.request_count(token),
             lease: None,
             version: spec.min_machine_version.max(op.min_version()),

@@ -57,6 +57,7 @@ impl Serving {
             scattered,
             shard: expected,
             grows,
+            may_be_lock,
             requests,
             version,
             claimant,
@@ -83,7 +84,9 @@ impl Serving {
                 None => ErrorKind::NotLeader { leader: None },
             }));
         }
-        if grows {
+        if may_be_lock {
+            group.check_lock_growth()?;
+        } else if grows {
             group.check_growth()?;
         }
         if let Some(expected) = expected.filter(|expected| *expected != shard.id) {

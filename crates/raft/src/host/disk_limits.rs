@@ -4,7 +4,7 @@
 //!
 //! 1. The log budget shrinks, and a follower rejects entries while those that it has yet to apply exceed the budget.
 //! 2. A leader rejects operations that add data while no quorum of its group has space. The rest of the disk is left
-//!    for deletions and their cleanup.
+//!    for deletions and their cleanup. Workers lock what they delete, so locks may use two thirds of the reserve.
 //! 3. A replica whose own disk is almost full gives up leadership if it can, and rejects entries if the others form a
 //!    quorum without it. It keeps serving its current state and catches up when space is freed.
 //!
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_peers::Links;
 use annulus_proto::v1;
-use annulus_types::NodeId;
+use annulus_types::{DiskReserve, NodeId};
 use annulus_wal::Wal;
 
 use crate::group::Group;
@@ -104,6 +104,13 @@ impl DiskLimits {
             && group.replica.lease.view().leading.is_none()
     }
 
+    /// Whether `node` is reachable, and has enough of its reserve left for leases and locks.
+    fn has_room_for_locks(&self, node: NodeId) -> bool {
+        let Some(space) = self.links.space(node) else { return false };
+        let floor_bytes = DiskReserve::reported(space.reserve_bytes).left_by_locks();
+        !self.links.is_short_of_disk(node) || space.free_bytes >= floor_bytes
+    }
+
     /// Updates a replica's limits from the free space on its group's nodes.
     pub(crate) fn update(&self, group: &Group) {
         let replica = &group.replica;
@@ -119,6 +126,14 @@ impl DiskLimits {
         let is_group_short = is_any_short && replica.lease.quorum(has_room) == Some(0);
         let rejects_entries = (self.disk_space.is_at_most(DiskSpace::None) && !is_group_short)
             || (self.disk_space.is_at_most(DiskSpace::Little) && self.is_backlogged(group));
+        let fits_locks = |voter| {
+            u64::from(members.get(&voter).is_some_and(|node| self.has_room_for_locks(*node)))
+        };
+        // The leader stores every entry too. With free space, it is at `None` if its engine is about to stall.
+        let has_room_for_locks = !self.disk_space.is_at_most(DiskSpace::None)
+            && self.has_room_for_locks(own)
+            && replica.lease.quorum(fits_locks) == Some(1);
+        replica.disk_limits.has_room_for_locks.store(has_room_for_locks, Ordering::Relaxed);
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
         let pace_of = |node: &NodeId| Some(node_pace(self.links.space(*node)?, is_group_short));

@@ -4,6 +4,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
 /// How much free space a node's disk has, ordered from least to most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
@@ -38,12 +40,22 @@ impl NodeDiskSpace {
     }
 }
 
+/// The free space that a replica lacked when it was last offered a snapshot, and its position at that time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SnapshotShortage {
+    pub(crate) missing_bytes: u64,
+    pub(crate) applied_index: u64,
+}
+
 /// Limits of one replica while disks are full.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaDiskLimits {
     /// No quorum of the group has enough disk space.
     pub(crate) is_group_short: AtomicBool,
+    /// This node and a quorum have enough of their reserves left for leases and locks.
+    pub(crate) has_room_for_locks: AtomicBool,
     pub(crate) rejects_entries: AtomicBool,
+    pub(crate) snapshot_shortage: Mutex<SnapshotShortage>,
     /// The rate at which a leader may propose operations, or 0 before it is known.
     pub(crate) bytes_per_second: AtomicU64,
 }

@@ -62,6 +62,26 @@ fn with_id(writer: u64, seq: u64, lowest_unacked: u64) -> Option<v1::RequestHead
 }
 
 #[test]
+fn only_lease_grants_and_small_leased_writes_may_use_the_disk_reserve() {
+    let lease = LeaseId::new(ClusterId([1; 16]), token_of(b"k"), Revision(1)).to_string();
+    for (lease, value_bytes, expected) in
+        [(&lease[..], 0, true), (&lease, 1_024, true), (&lease, 1_025, false), ("", 0, false)]
+    {
+        let key = text("k");
+        let value = Bytes::from(vec![0; value_bytes]);
+        let put = v1::PutRequest { key, value, lease: lease.to_owned(), ..Default::default() };
+        let v1::PutRequest { key, value, lease, .. } = put.clone();
+        let cas = v1::CasRequest { key, value, lease: lease.clone(), ..Default::default() };
+        for write in [write(put).unwrap(), write(cas).unwrap()] {
+            assert!(write.grows);
+            assert_eq!(write.may_be_lock, expected, "{value_bytes} bytes with lease {lease:?}");
+        }
+    }
+    let grant = v1::GrantLeaseRequest { header: None, token: 7, ttl_ms: 30_000 };
+    assert!(write(grant).unwrap().may_be_lock);
+}
+
+#[test]
 fn invalid_call_is_rejected_before_it_is_forwarded() {
     let forward = |key, value_crc32| {
         let put = v1::PutRequest { key: text(key), value_crc32, ..Default::default() };

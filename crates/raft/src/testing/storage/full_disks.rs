@@ -42,6 +42,35 @@ async fn writes_that_add_data_are_rejected_while_no_quorum_has_disk_space() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_group_admits_locks_while_its_leader_and_a_quorum_have_a_third_of_their_reserves() {
+    let mut cluster = Box::pin(TestCluster::new(3, 99, Weakened::default())).await;
+    let admits_locks = async |cluster: &TestCluster, free_mib: [u64; 3]| {
+        for (node, mib) in (1..).zip(free_mib) {
+            let space =
+                v1::NodeSpace { free_bytes: mib << 20, reserve_bytes: 300 << 20, is_full: true };
+            cluster.host(node).options().own.set_space(space);
+            cluster.host(node).set_disk_space(DiskSpace::Reserve);
+        }
+        pass(ms(1_000)).await;
+        assert!(refuses(cluster), "other data is refused with {free_mib:?} MiB free");
+        cluster.group(1).check_lock_growth().is_ok()
+    };
+    assert!(admits_locks(&cluster, [100, 100, 100]).await);
+    assert!(!admits_locks(&cluster, [100, 99, 99]).await, "no quorum has room");
+    assert!(!admits_locks(&cluster, [99, 100, 100]).await, "the leader has no room");
+    assert!(admits_locks(&cluster, [100, 100, 99]).await, "one follower may lack room");
+
+    let is_refused = |cluster: &TestCluster| {
+        cluster.group(1).check_lock_growth().is_err_and(|error| error.kind == ErrorKind::DiskFull)
+    };
+    cluster.host(1).set_disk_space(DiskSpace::None);
+    until("an engine that is about to stall stops locks", || is_refused(&cluster)).await;
+    assert!(admits_locks(&cluster, [100, 100, 99]).await);
+    cluster.stop(2, Crash::Kill).await;
+    until("an unreachable node has no room", || is_refused(&cluster)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_with_a_full_disk_rejects_log_entries_and_gives_up_leadership() {
     let cluster = Box::pin(TestCluster::new(3, 96, Weakened::default())).await;
     cluster.host(2).set_disk_space(DiskSpace::None);
