@@ -404,6 +404,100 @@ def advice(options: argparse.Namespace, cleanup: ExitStack) -> None:
     assert "disk-full" not in cluster.doctor()
 
 
+def with_small_node_3(options: argparse.Namespace, cleanup: ExitStack) -> Cluster:
+    """The third node has the smallest supported disk, and the other two can continue without it."""
+    cluster = Cluster(options.annulus, 3, cleanup)
+    for size_mib in [2048, 2048, 512]:
+        cluster.start(size_mib=size_mib)
+    cluster.init()
+    return cluster
+
+
+def overfill_node_3(options: argparse.Namespace, cleanup: ExitStack) -> Cluster:
+    cluster = with_small_node_3(options, cleanup)
+    cluster.nodes[3].add_space(-200 * MIB)
+    while len(cluster.expected) * VALUE_BYTES < 340 * MIB:
+        cluster.assert_running()
+        cluster.load(16)
+    return cluster
+
+
+def wait_for_advice(cluster: Cluster, check: str, words: str) -> str:
+    action = ""
+
+    def is_given() -> bool:
+        nonlocal action
+        action = cluster.doctor().get(check, {}).get("action", "")
+        return words in action
+
+    cluster.wait(f"the advice {words}", is_given)
+    print(f"  {action}")
+    return action
+
+
+def assert_recovers(cluster: Cluster) -> None:
+    symptoms = {"disk-full", "replica-lag", "replica-missing", "repair-needs-space", "node-down"}
+    cluster.wait("the end of the findings", lambda: not symptoms & set(cluster.doctor()))
+    cluster.verify()
+
+
+def enlarge_as_advised(cluster: Cluster, check: str) -> None:
+    action = wait_for_advice(cluster, check, "Enlarge its disk by")
+    [(number, unit)] = re.findall(r"Enlarge its disk by ([\d.]+) (MiB|GiB)", action)
+    disk = cluster.nodes[3].disk
+    size = shutil.disk_usage(disk).total + int(float(number) * {"MiB": MIB, "GiB": 1024 * MIB}[unit])
+    run("mount", "-o", f"remount,size={size}", str(disk))
+    assert_recovers(cluster)
+
+
+def stranded_enlarge(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A node that receives no writes catches up once its disk has grown as much as `doctor` says."""
+    enlarge_as_advised(overfill_node_3(options, cleanup), "disk-full")
+
+
+def stranded_drain(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """If its replicas are too large for its disk, `doctor` advises a drain."""
+    cluster = overfill_node_3(options, cleanup)
+    action = wait_for_advice(cluster, "disk-full", "`kvctl node drain 3`")
+    assert "start another node with `--join`" in action
+    cluster.start(size_mib=2048)
+    for command in re.findall("`kvctl (.*?)`", action):
+        cluster.kvctl(command if command == "moves --wait" else f"{command} --yes")
+    assert_recovers(cluster)
+
+
+def stranded_rebuild(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """Once deletions that never reached it have made its replicas small enough, `doctor` advises a rebuild."""
+    cluster = overfill_node_3(options, cleanup)
+    for prefix in cluster.prefixes.values():
+        cluster.kvctl(f"delete --prefix {prefix} --yes")
+    cluster.expected.clear()
+    cluster.load(8)
+    action = wait_for_advice(cluster, "disk-full", "delete its data directory")
+    [command] = re.findall("`kvctl (.*?)`", action)
+    cluster.kvctl(command)
+    node = cluster.nodes[3]
+    node.kill()
+    shutil.rmtree(node.disk / "data")
+    [flags] = re.findall("`(--node-id .*?)`", action)
+    kept = [flag for flag in node.flags if not flag.startswith(("--node-id=", "--join="))]
+    name, _, _, environment = node.respawn.args
+    node.process = spawn(name, [options.annulus, *kept, *flags.split()], cleanup, environment)
+    assert_recovers(cluster)
+
+
+def snapshot_room(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A node that is above its reserve, but has no room for the snapshot that it needs, catches up as advised."""
+    cluster = with_small_node_3(options, cleanup)
+    node = cluster.nodes.pop(3)
+    node.kill()
+    node.add_space(16 * MIB - node.available())
+    cluster.load(240)
+    node.process = node.respawn()
+    cluster.nodes[3] = node
+    enlarge_as_advised(cluster, "replica-lag")
+
+
 def zero_free(options: argparse.Namespace, cleanup: ExitStack) -> None:
     """A node with default settings starts without a free byte, serves reads and deletes, and restores its ballast."""
     cluster = Cluster(options.annulus, 1, cleanup)
@@ -447,6 +541,10 @@ PARTS: dict[str, Part] = {
     "compaction": compaction,
     "last-replica": last_replica,
     "advice": advice,
+    "stranded-enlarge": stranded_enlarge,
+    "stranded-drain": stranded_drain,
+    "stranded-rebuild": stranded_rebuild,
+    "snapshot-room": snapshot_room,
     "zero-free": zero_free,
 }
 MIXED_PARTS: dict[str, Part] = {"old-manager": partial(mixed, 1), "new-manager": partial(mixed, 2)}

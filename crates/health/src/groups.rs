@@ -9,6 +9,7 @@ use annulus_proto::v1;
 use annulus_ring::LeaderZones;
 use annulus_types::GroupId;
 
+pub(crate) use self::replacement::join_flags;
 use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::finding::{Finding, Severity, Verdict};
 use crate::sample::{Sample, placement_of};

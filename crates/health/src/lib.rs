@@ -9,7 +9,7 @@
 //! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
 //! copies do not fit, `storage` how each disk is used, and `balance` which sizes and loads are uneven.
 //! `slowness` says why a node is slow, and which majorities need it. `group_count` says when groups should be larger.
-//! `overload` says which nodes refuse calls.
+//! `overload` says which nodes refuse calls, and `stranded` what to do for a node that is too full to catch up.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -49,6 +49,7 @@ mod slowness;
 mod space;
 mod standby;
 mod storage;
+mod stranded;
 #[cfg(test)]
 mod tests;
 mod text;

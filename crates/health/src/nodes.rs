@@ -23,8 +23,6 @@ pub const HUNG_SYNC_US: u64 = 2_000_000;
 const MIN_OPEN_FILES: u64 = 4_096;
 /// The share of the allowed connections, or of the disk space available to it, that a node may use.
 const MAX_USE_PERCENT: u64 = 80;
-/// About twice the default reserve of a node. Small disks need only half their size.
-const MIN_FREE_BYTES: u64 = 2 << 30;
 /// A node keeps crashing if it has done so this often in the last hour.
 const MIN_CRASHES: usize = 3;
 
@@ -128,8 +126,8 @@ fn open_files(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
 }
 
 /// The files of other programs count only when little space is left, so a large shared disk is not reported.
-fn full_disk(id: u32, Space { used, free, total }: Space) -> Option<Finding> {
-    let is_low = free < MIN_FREE_BYTES.min(total / 2);
+fn full_disk(id: u32, Space { used, free, reserve }: Space) -> Option<Finding> {
+    let is_low = free < reserve.critical();
     (is_low || percent(used, used + free) >= MAX_USE_PERCENT).then(|| {
         let (free, used) = (human_bytes(free), human_bytes(used));
         let problem = format!("The disk of node {id} is nearly full: {free} is free, and its engine and log use {used}.");

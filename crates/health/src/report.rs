@@ -60,6 +60,7 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
         findings.retain(|other| other.check != "failing-requests" || other.node != overloaded.node);
         findings.push(overloaded);
     }
+    crate::stranded::advise(last, &cluster, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
     let forecast = Capacity::of(last);
     let measured = evidence.growth.as_ref().and_then(|growth| growth.balance.as_ref());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_types::DiskReserve;
 
 use crate::shortage::Purpose;
 use crate::text::name_nodes;
@@ -27,8 +28,8 @@ pub struct Space {
     /// The size of the node's own data and log.
     pub used: u64,
     pub free: u64,
-    /// The size of the disk, which may also hold the files of other programs.
-    pub total: u64,
+    /// The node's reserve on this disk, or the default one if the node reports none.
+    pub reserve: DiskReserve,
 }
 
 impl Sample {
@@ -156,7 +157,9 @@ impl Sample {
         let used = node.engine_bytes + node.wal_bytes + copies.map(|copy| copy.bytes).sum::<u64>();
         let free = node.disk_free_bytes;
         let total = self.measured(id).map_or(0, |node| node.disk_total_bytes);
-        (free > 0 || total > 0).then_some(Space { used, free, total: total.max(used + free) })
+        let reserve_bytes = self.measured(id).map_or(0, |node| node.disk_reserve_bytes);
+        let reserve = DiskReserve::reported(reserve_bytes).on(total.max(used + free));
+        (free > 0 || total > 0).then_some(Space { used, free, reserve })
     }
 }
 

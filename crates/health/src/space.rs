@@ -31,29 +31,41 @@ pub fn repair_outlook(sample: &Sample) -> &'static str {
     }
 }
 
-/// The action for a full disk.
+/// The storage nodes besides `id` that are up and not full.
+fn receivers<'a>(sample: &'a Sample, cluster: &Cluster<'_>, id: u32) -> Vec<&'a v1::NodeInfo> {
+    let nodes = cluster.nodes();
+    let can_receive = |other: &&v1::NodeInfo| {
+        let is_up = nodes.iter().any(|node| node.id == other.id && node.state == "up");
+        let is_full = sample.all_reported().any(|(id, node)| id == other.id && node.is_disk_full());
+        other.id != id && other.storage && is_up && !is_full
+    };
+    sample.members().filter(can_receive).collect()
+}
+
+/// The step that must precede a move of the replicas of node `id`. Empty if the present nodes can take them.
+pub fn join_step(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
+    let receivers = receivers(sample, cluster, id);
+    let zones: BTreeSet<&str> = receivers.iter().map(|other| other.zone.as_str()).collect();
+    let zone = sample.zone(id);
+    let keeps_zones = zones.contains(zone) || zones.len() >= sample.replication();
+    if receivers.len() >= sample.replication() && keeps_zones {
+        String::new()
+    } else if zone.is_empty() {
+        "start another node with `--join`, then ".to_owned()
+    } else {
+        format!("start another node with `--join` and `--zone={}`, then ", shell_quote(zone))
+    }
+}
+
+/// The action for a full disk, unless the node is [stranded](crate::stranded).
 pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
     let enlarge =
         "Enlarge the disk or remove other programs' files, and writes resume by themselves.";
     let Some(info) = sample.members().find(|info| info.id == id && info.storage) else {
         return enlarge.to_owned();
     };
-    let nodes = cluster.nodes();
-    let can_receive = |other: &&v1::NodeInfo| {
-        let is_up = nodes.iter().any(|node| node.id == other.id && node.state == "up");
-        let is_full = sample.all_reported().any(|(id, node)| id == other.id && node.is_disk_full());
-        other.storage && is_up && !is_full
-    };
-    let receivers: Vec<&v1::NodeInfo> = sample.members().filter(can_receive).collect();
-    let zones: BTreeSet<&str> = receivers.iter().map(|other| other.zone.as_str()).collect();
-    let keeps_zones = zones.contains(info.zone.as_str()) || zones.len() >= sample.replication();
-    let join = if receivers.len() >= sample.replication() && keeps_zones {
-        String::new()
-    } else if info.zone.is_empty() {
-        "start another node with `--join`, then ".to_owned()
-    } else {
-        format!("start another node with `--join` and `--zone={}`, then ", shell_quote(&info.zone))
-    };
+    let receivers = receivers(sample, cluster, id);
+    let join = join_step(sample, cluster, id);
     // If the others form a majority, they continue without the full node.
     let delete = if 2 * receivers.len() > sample.replication() && sample.replication() > 1 {
         "Deleting keys frees space too, unless the node has fallen too far behind to receive the deletions."

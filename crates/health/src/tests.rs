@@ -9,6 +9,7 @@ mod partitions;
 mod quick;
 mod slow_nodes;
 mod space;
+mod stranded;
 mod verdict;
 
 const GIB: u64 = 1 << 30;
@@ -217,6 +218,8 @@ fn limits_certificates_and_disk_space_are_reported_before_they_run_out() {
     assert_eq!([expires(15 * DAY_MS - 1), expires(1)], ["certificate-expiry 2"; 2]);
     assert_eq!(found(|it| it.status.nodes[0].disk_free_bytes = GIB), "low-disk-space 1");
     assert_eq!(found(|it| it.status.nodes[0].disk_free_bytes = 0), "low-disk-space 1");
+    assert_eq!(on_node_2(|node| node.disk_reserve_bytes = 9 * GIB), "");
+    assert_eq!(on_node_2(|node| node.disk_reserve_bytes = 10 * GIB), "low-disk-space 2");
     assert_eq!(found(|it| it.status.nodes[0].engine_bytes = 80 * GIB), "low-disk-space 1");
 }
 

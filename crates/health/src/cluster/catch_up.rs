@@ -71,7 +71,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The node of each voter that is catching up.
-    pub(super) fn catching_up(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn catching_up(&self) -> impl Iterator<Item = u32> {
         self.memberships().flat_map(move |(group, members)| {
             members.iter().filter(move |it| self.is_catching_up(group, it)).map(|it| it.node)
         })

@@ -9,6 +9,16 @@ use crate::sample::Sample;
 /// One running node is enough to join. The others are in case it fails.
 const MAX_JOIN_ADDRESSES: usize = 3;
 
+/// The flags with which node `id` joins the other nodes from an empty data directory.
+pub fn join_flags(cluster: &Cluster<'_>, id: u32) -> String {
+    let nodes = cluster.nodes();
+    let running =
+        nodes.iter().filter(|node| node.id != id && matches!(node.state, "up" | "draining"));
+    let peers: Vec<&str> =
+        running.take(MAX_JOIN_ADDRESSES).map(|node| node.peer_addr.as_str()).collect();
+    format!("--node-id {id} --join {}", peers.join(",").escape_debug())
+}
+
 /// Completes the sentence "If it is lost for good, ...".
 pub fn advice(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
     // A replacement needs the manager to admit it, and each group's leader to fill it.
@@ -22,12 +32,9 @@ pub fn advice(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
         return "see the finding `repair-needs-space`.".to_owned();
     }
     let nodes = cluster.nodes();
-    let running = nodes.iter().filter(|node| matches!(node.state, "up" | "draining"));
-    let peers: Vec<&str> =
-        running.take(MAX_JOIN_ADDRESSES).map(|node| node.peer_addr.as_str()).collect();
     let replace = format!(
-        "start a replacement with an empty data directory and `--node-id {id} --join {}`",
-        peers.join(",").escape_debug()
+        "start a replacement with an empty data directory and `{}`",
+        join_flags(cluster, id)
     );
 
     let is_up = |id: u32| nodes.iter().any(|node| node.id == id && node.state == "up");

@@ -10,9 +10,6 @@ use annulus_text::units::human_bytes;
 use super::scaler::SCALE_IN_SHARE;
 use super::view::{Disk, Member, View};
 
-/// Below this much free space, or half of a smaller disk, the finding `low-disk-space` is critical.
-const MIN_FREE_BYTES: u64 = 2 << 30;
-
 /// Fails if a node has a blocking finding, or if a node in `staying` lacks room for its part of the others' data.
 pub fn check_room(view: &View, staying: &[&Member], disk_percent: u32) -> Result<(), String> {
     if let Some((id, check)) = view.nodes.iter().find_map(|it| Some((it.id, it.blocking_finding?)))
@@ -34,22 +31,22 @@ pub fn check_room(view: &View, staying: &[&Member], disk_percent: u32) -> Result
         } else {
             (held - f64::from(node.shards)) / f64::from(shards.max(1))
         };
-        let (Disk { used, free, total }, added) = (disk(node)?, (gain * bytes as f64) as u64);
+        let (Disk { used, free, reserve }, added) = (disk(node)?, (gain * bytes as f64) as u64);
         if added > 0 {
             let percent = 100.0 * (used + added) as f64 / (used + free).max(1) as f64;
-            projected.push((percent, node.id, free.saturating_sub(added), total));
+            projected.push((percent, node.id, free.saturating_sub(added), reserve));
         }
     }
     projected.sort_by(|a, b| b.0.total_cmp(&a.0));
     let limit = f64::from(disk_percent) * SCALE_IN_SHARE;
-    for (percent, id, free, total) in projected {
+    for (percent, id, free, reserve) in projected {
         if percent > limit {
             return Err(format!(
                 "the disk of node {id} would be {percent:.0}% full, and disk-percent allows {limit:.0}% after a \
                 scale-in"
             ));
         }
-        let needed = MIN_FREE_BYTES.min(total / 2);
+        let needed = reserve.critical();
         if free < needed {
             let [free, needed] = [free, needed].map(human_bytes);
             return Err(format!(
@@ -101,6 +98,7 @@ fn divide(mut whole: f64, claims: impl Iterator<Item = (f64, f64)>) -> Vec<f64> 
 #[cfg(test)]
 mod tests {
     use annulus_proto::v1;
+    use annulus_types::DiskReserve;
 
     use super::*;
 
@@ -121,7 +119,11 @@ mod tests {
     }
 
     fn disk(used_gib: u64, free_gib: u64) -> Disk {
-        Disk { used: used_gib * GIB, free: free_gib * GIB, total: 1_000 * GIB }
+        Disk {
+            used: used_gib * GIB,
+            free: free_gib * GIB,
+            reserve: DiskReserve::DEFAULT.on(1_000 * GIB),
+        }
     }
 
     /// Why the last node cannot leave once node 1 has this much free space, or an empty string.
@@ -167,7 +169,8 @@ mod tests {
     fn node_with_a_low_weight_needs_room_for_a_whole_shard() {
         let mut view = view("aaaaa");
         (view.nodes[0].weight, view.nodes[0].shards) = (1, 0);
-        view.nodes[0].disk = Some(Disk { used: 0, free: 2 * GIB, total: 2 * GIB });
+        view.nodes[0].disk =
+            Some(Disk { used: 0, free: 2 * GIB, reserve: DiskReserve::DEFAULT.on(2 * GIB) });
         let why = check_room(&view, &Vec::from_iter(&view.nodes[..4]), 70).unwrap_err();
         assert!(why.contains("node 1 would be 125% full"), "{why}");
     }
@@ -175,7 +178,8 @@ mod tests {
     #[test]
     fn scale_in_must_not_cause_a_finding() {
         let mut view = view("aaaa");
-        let shared = Disk { used: 3 << 27, free: 2 * GIB, total: 100 * GIB };
+        let shared =
+            Disk { used: 3 << 27, free: 2 * GIB, reserve: DiskReserve::DEFAULT.on(100 * GIB) };
         view.nodes.iter_mut().for_each(|node| node.disk = Some(shared));
         let why = check_room(&view, &Vec::from_iter(&view.nodes[..3]), 70).unwrap_err();
         assert!(why.contains("free, and needs 2.0 GiB"), "{why}");

@@ -8,6 +8,7 @@ use annulus_health::{
     Evidence, Finding, Purpose, Sample, Verdict, diagnose, millicores, placement_of,
 };
 use annulus_proto::v1;
+use annulus_types::DiskReserve;
 use annulus_types::features::{BALANCE_VERSION, SURPLUS_VERSION};
 
 use super::scaler::Load;
@@ -25,7 +26,7 @@ pub struct Disk {
     /// The node's own data and log.
     pub used: u64,
     pub free: u64,
-    pub total: u64,
+    pub reserve: DiskReserve,
 }
 
 /// A storage node that has not been removed.
@@ -177,7 +178,7 @@ impl View {
                 replicas: node.seats + u32::from(is_voter),
                 weight: info.weight,
                 shards: shards_on(info.id),
-                disk: space.map(|it| Disk { used: it.used, free: it.free, total: it.total }),
+                disk: space.map(|it| Disk { used: it.used, free: it.free, reserve: it.reserve }),
                 blocking_finding: None,
                 blocks_drain: lacks_space && overview.moves.is_empty(),
             }));

@@ -22,8 +22,6 @@ use crate::context::Context;
 use crate::errors::nothing_applied;
 use crate::output::Answer;
 
-/// A node refuses writes below its reserve, which by default is a little less than this, or a quarter of its disk.
-const MIN_FREE_BYTES: u64 = 1 << 30;
 /// The finding `low-disk-space` starts at this use.
 const HIGH_USE_PERCENT: u64 = 80;
 
@@ -173,7 +171,7 @@ fn check_room(
         |node: &Member| format!("the disk of node {} is not measured, and may lack room", node.id);
     let mut warnings: Vec<String> = down.into_iter().map(unchecked).collect();
     for (node, share) in shares(&up, factor as usize) {
-        let Some(Disk { used, free, total }) = node.disk else {
+        let Some(Disk { used, free, reserve }) = node.disk else {
             warnings.push(unchecked(node));
             continue;
         };
@@ -183,7 +181,7 @@ fn check_room(
         if added == 0 {
             continue;
         }
-        let reserve = MIN_FREE_BYTES.min(total / 4);
+        let reserve = reserve.left_by_backup();
         if free < added + reserve {
             let [added, reserve, free] = [added, reserve, free].map(human_bytes);
             let message = format!(
@@ -203,6 +201,8 @@ fn check_room(
 
 #[cfg(test)]
 mod tests {
+    use annulus_types::DiskReserve;
+
     use super::*;
 
     const GIB: u64 = 1 << 30;
@@ -214,7 +214,11 @@ mod tests {
             is_up: true,
             weight: 100,
             shards: 6,
-            disk: Some(Disk { used: 60 * GIB, free: 900 * GIB, total: 1_000 * GIB }),
+            disk: Some(Disk {
+                used: 60 * GIB,
+                free: 900 * GIB,
+                reserve: DiskReserve::DEFAULT.on(1_000 * GIB),
+            }),
             ..Member::default()
         };
         let mut nodes: Vec<Member> = (1..=5).map(member).collect();

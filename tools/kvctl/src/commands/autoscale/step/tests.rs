@@ -1,6 +1,8 @@
 //! Tests of the choice of nodes and zones, and of the actions of a step.
 
 use super::super::view::Disk;
+use annulus_types::DiskReserve;
+
 use super::*;
 
 /// A healthy cluster with one node for each letter, which is its zone.
@@ -15,7 +17,7 @@ fn view(zones: &str) -> View {
         replicas: 4,
         weight: 100,
         shards: 12,
-        disk: Some(Disk { used: 10, free: 990, total: 1_000 }),
+        disk: Some(Disk { used: 10, free: 990, reserve: DiskReserve::DEFAULT.on(1_000) }),
         blocking_finding: None,
         blocks_drain: false,
     };
@@ -65,7 +67,7 @@ fn scale_in_keeps_the_replicas_the_zones_and_the_voters_of_the_manager() {
 #[test]
 fn scale_in_stops_at_the_last_node_whose_data_fits() {
     let mut small = view("aaaaa");
-    small.nodes[0].disk = Some(Disk { used: 10, free: 16, total: 26 });
+    small.nodes[0].disk = Some(Disk { used: 10, free: 16, reserve: DiskReserve::DEFAULT.on(26) });
     assert_eq!(leaving(&small, 3, false).unwrap(), [5]);
     small.nodes[0].blocking_finding = Some("low-disk-space");
     assert_eq!(leaving(&small, 3, false).unwrap_err(), "node 1 has the finding low-disk-space");
