@@ -3,9 +3,7 @@
 use std::path::Path;
 
 use annulus_runtime::{Disk as _, RealDisk};
-
-/// With eight memtables, this is at least the node's disk reserve.
-const RESERVE_BYTES: u64 = 1 << 30;
+use annulus_types::DiskReserve;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
@@ -15,12 +13,12 @@ pub(super) struct Room {
 }
 
 impl Room {
-    pub(super) const UNLIMITED: Self = Self { free: 1 << 60, reserve: RESERVE_BYTES };
+    pub(super) const UNLIMITED: Self = Self { free: 1 << 60, reserve: 1 << 30 };
 
-    pub(super) fn measure(dir: &Path, memtable_bytes: u64) -> Self {
+    pub(super) fn measure(dir: &Path, reserve: DiskReserve) -> Self {
         match RealDisk.space(dir) {
             Ok(space) if space.total > 0 => {
-                let reserve = (RESERVE_BYTES + 8 * memtable_bytes).min(space.total / 4);
+                let reserve = reserve.on(space.total).left_by_rewrite();
                 Self { free: space.free, reserve }
             }
             // A compaction that meets the end of such a disk still removes its output.

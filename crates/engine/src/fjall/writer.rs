@@ -181,7 +181,7 @@ impl Shared {
     }
 
     pub(super) fn room(&self) -> Room {
-        Room::measure(&self.dir, self.options.memtable_bytes)
+        Room::measure(&self.dir, self.options.reserve)
     }
 
     /// Takes the next snapshot for readers. Holding `snapshots` proves that no batch is being written.

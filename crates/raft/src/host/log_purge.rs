@@ -136,7 +136,10 @@ impl LogPurger {
             let stats = wal.stats();
             let affordable = space.free.saturating_add(stats.bytes_on_disk) / 2;
             let floor = self.disk_limits.tight_log_budget().min(affordable);
-            let retention = Retention::new(budget, max_entries, &stats, space).with_floor(floor);
+            let reserve =
+                annulus_types::DiskReserve::reported(self.stores.snapshots.reserve_bytes());
+            let retention =
+                Retention::new(budget, max_entries, &stats, space, reserve).with_floor(floor);
             for group in groups {
                 let checkpoints = &group.replica.checkpoints;
                 let max_index =

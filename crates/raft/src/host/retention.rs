@@ -18,15 +18,13 @@ use std::collections::BTreeMap;
 
 use annulus_peers::Links;
 use annulus_runtime::disk::Space;
-use annulus_types::ReplicaId;
+use annulus_types::{DiskReserve, ReplicaId};
 use annulus_wal::{Wal, WalStats};
 
 use crate::group::Group;
 
 /// The log may reach this multiple of its budget, plus the same multiple of the size of a group that is being copied.
 pub(super) const RETENTION_FACTOR: u64 = 8;
-/// An upper bound on the node's disk reserve, which is also at most a quarter of the disk (N4).
-const MAX_RESERVE_BYTES: u64 = 2 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RetentionLimit {
@@ -53,8 +51,14 @@ pub(super) struct Needs {
 }
 
 impl Retention {
-    pub(super) fn new(budget: u64, max_entries: u64, log: &WalStats, space: Space) -> Self {
-        let reserve = MAX_RESERVE_BYTES.min(space.total / 4);
+    pub(super) fn new(
+        budget: u64,
+        max_entries: u64,
+        log: &WalStats,
+        space: Space,
+        reserve: DiskReserve,
+    ) -> Self {
+        let reserve = reserve.on(space.total).left_by_retention();
         let usable = space.free.saturating_add(log.bytes_on_disk).saturating_sub(reserve);
         let entry_bytes = log.bytes_on_disk / log.entries.max(1);
         Self {
@@ -148,7 +152,10 @@ mod tests {
         let limit_gib = |group_gib: u64, free_gib: u64, max_entries| {
             let log = WalStats { bytes_on_disk: 2 << 30, entries: 2_048, ..WalStats::default() };
             let space = Space { free: free_gib << 30, total: 1 << 50 };
-            Retention::new(512 << 20, max_entries, &log, space).limit(group_gib << 30).bytes >> 30
+            Retention::new(512 << 20, max_entries, &log, space, DiskReserve::DEFAULT)
+                .limit(group_gib << 30)
+                .bytes
+                >> 30
         };
         assert_eq!(limit_gib(0, 4_000, u64::MAX), 4);
         assert_eq!(limit_gib(260, 4_000, u64::MAX), 2_084);
@@ -165,6 +172,7 @@ mod tests {
             u64::MAX,
             &WalStats::default(),
             Space { free: 0, total: 1 << 30 },
+            DiskReserve::DEFAULT,
         );
         assert_eq!(full.limit(0).bytes, 0);
         assert_eq!(full.with_floor(4 << 20).limit(0).bytes, 4 << 20);

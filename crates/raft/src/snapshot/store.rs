@@ -20,7 +20,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use annulus_runtime::disk::Space;
 use annulus_runtime::{Blocking, Disk};
-use annulus_types::{GroupId, NodeId};
+pub(crate) use annulus_types::disk::JOURNAL_BYTES;
+pub use annulus_types::disk::{COMPACTION_BYTES, space_for_copies};
+use annulus_types::{DiskReserve, GroupId, NodeId};
 use annulus_wal::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -37,27 +39,8 @@ const MAX_RECEIVES: usize = 2;
 const MAX_DIGESTS: usize = 2;
 /// The maximum number of backups that hold engine views at once, each of all groups that this node leads.
 const MAX_CUTS: usize = 2;
-/// Writing a snapshot leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
-const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
-/// The space for a level 0 compaction and a concurrent deeper one. Compactions free their input only when they finish.
-pub const COMPACTION_BYTES: u64 = 768 << 20;
-/// fjall replaces its journal at about this size.
-pub(crate) const JOURNAL_BYTES: u64 = 64 << 20;
 /// Starts the name of a directory with the files of a backup.
 pub(super) const CUT_PREFIX: &str = "backup-";
-
-/// The free space that a node needs in order to receive and install snapshots of `snapshot_bytes` in all.
-///
-/// The files stay beside the installed rows. fjall, the engine that `is_crash_safe`, also holds some rows in its
-/// journal, and some twice while it compacts. Rows in sled take up to four times their size.
-#[must_use]
-pub fn space_for_copies(snapshot_bytes: u64, is_crash_safe: bool) -> u64 {
-    if !is_crash_safe {
-        return snapshot_bytes.saturating_mul(5);
-    }
-    let temporary_bytes = snapshot_bytes.min(JOURNAL_BYTES) + snapshot_bytes.min(COMPACTION_BYTES);
-    snapshot_bytes.saturating_mul(2).saturating_add(temporary_bytes)
-}
 
 /// Manages the snapshots of all groups on a node.
 pub(crate) struct SnapshotStore {
@@ -175,17 +158,23 @@ impl SnapshotStore {
     /// Fails with `StorageFull` if `bytes` more of snapshot files would take space that the log and the engine need.
     /// Otherwise returns how many further bytes would fit.
     pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<u64> {
-        self.check_space("snapshot", bytes, 1).await
+        self.check_space("snapshot", bytes, DiskReserve::left_by_snapshot).await
     }
 
     /// Like [`Self::check_export_space`], but leaves the whole reserve, so that a backup does not stop writes (N4).
     pub(crate) async fn check_cut_space(&self, bytes: u64) -> io::Result<()> {
-        self.check_space("backup", bytes, 2).await.map(drop)
+        self.check_space("backup", bytes, DiskReserve::left_by_backup).await.map(drop)
     }
 
-    async fn check_space(&self, what: &str, bytes: u64, headrooms: u64) -> io::Result<u64> {
+    async fn check_space(
+        &self,
+        what: &str,
+        bytes: u64,
+        left: fn(DiskReserve) -> u64,
+    ) -> io::Result<u64> {
         let Space { free, total } = self.space().await?;
-        let needed = bytes.saturating_add(headrooms * EXPORT_HEADROOM_BYTES.min(total / 8));
+        let reserve = DiskReserve::reported(self.reserve_bytes()).on(total);
+        let needed = bytes.saturating_add(left(reserve));
         if free >= needed {
             return Ok(free - needed);
         }

@@ -135,3 +135,14 @@ async fn one_small_disk_sets_the_pace_only_where_commits_need_it() {
     cluster.stop(3, Crash::Kill).await;
     until("the leader follows the small disk", || is_paced(&cluster, 1)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_leaves_a_reserve_that_is_larger_than_the_default() {
+    let cluster = Box::pin(TestCluster::new(3, 100, Weakened::default())).await;
+    cluster.disk(1).set_space(1_300 << 20, 1 << 40);
+    let host = cluster.host(1);
+    host.stores.snapshots.check_cut_space(100 << 20).await.expect("the default reserve is left");
+    host.set_disk_reserve(1_312 << 20);
+    let refused = host.stores.snapshots.check_cut_space(100 << 20).await.unwrap_err();
+    assert_eq!(refused.kind(), std::io::ErrorKind::StorageFull);
+}
