@@ -22,6 +22,10 @@ use crate::ledger::{Ledger, index_of};
 use crate::slots::Slots;
 use crate::{EntryId, StreamId};
 
+/// The memory that a cached payload needs besides its bytes: its handle and its place in the eviction queue, their spare
+/// capacity, and its reference count. Under a light load, this is more than the payload of a typical entry.
+pub(crate) const PAYLOAD_OVERHEAD_BYTES: usize = 160;
+
 #[derive(Debug)]
 pub(crate) enum Source {
     Memory(Bytes),
@@ -98,6 +102,10 @@ struct PayloadCache {
 }
 
 impl PayloadCache {
+    fn is_over_limit(&self) -> bool {
+        self.bytes + self.payloads * PAYLOAD_OVERHEAD_BYTES > self.limit
+    }
+
     fn hold(&mut self, payload: &Bytes) {
         self.bytes += payload.len();
         self.payloads += 1;
@@ -300,7 +308,7 @@ impl Index {
 
     /// Evicts the oldest durable payloads until the cache is within its limit.
     pub(crate) fn evict(&mut self) {
-        while self.tail.bytes > self.tail.limit {
+        while self.tail.is_over_limit() {
             let Some((stream, id)) = self.tail.order.pop_front() else { break };
             let Some(entries) = self.logs.get_mut(&stream) else { continue };
             // An entry that was truncated and appended again may not be durable yet.

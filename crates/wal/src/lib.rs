@@ -298,7 +298,7 @@ pub struct Damage {
 pub struct Options {
     /// Size of a segment, rounded up to a multiple of 4 KiB.
     pub segment_bytes: u64,
-    /// Size of the in-memory cache of durable payloads, shared by all replicas.
+    /// Size of the in-memory cache of durable payloads, including its bookkeeping. All replicas share it.
     pub tail_bytes: usize,
     /// Recovery reads at least this many bytes of the newest segments in full, and only the indexes of older segments.
     pub checked_bytes: u64,

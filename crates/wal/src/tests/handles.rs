@@ -269,6 +269,21 @@ fn reads_from_memory_and_from_disk_respect_the_size_limit() {
 }
 
 #[test]
+fn bookkeeping_of_small_entries_counts_towards_the_cache_limit() {
+    let disk = TestDisk::default();
+    let tail_bytes = 10 * (20 + crate::index::PAYLOAD_OVERHEAD_BYTES);
+    let small = Options { tail_bytes, ..options() };
+    let (wal, mut writer) = open_with(&disk, &small, Weakened::default()).unwrap();
+    wal.create(stream(1), ignored());
+    let log = wal.log(stream(1)).unwrap();
+    log.append(entries(1, 7, 0..50, 20), ignored());
+    writer.step().unwrap();
+    let (payloads, _, _) = log.tail();
+    assert_eq!(payloads, 10);
+    assert_eq!(log.entries(0..50, usize::MAX), Ok(entries(1, 7, 0..50, 20)));
+}
+
+#[test]
 fn purged_entries_are_removed_from_the_cache_eviction_queue() {
     let (_disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..3000, 0), ignored());
