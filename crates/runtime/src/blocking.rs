@@ -40,7 +40,7 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
 /// Keeps a burst of short calls from starting a thread each.
 ///
 /// tokio asks for a thread to take over the worker, and takes the worker back if the call ends first. The next call
-/// then asks for another thread. Under any load these never exit, because tokio uses its threads in turn, and each keeps
+/// then asks for another thread. A busy node keeps these, because tokio uses its threads in turn, and each holds
 /// megabytes of allocator pages. Once a thread has taken over, the task's further calls need none.
 struct BurstCall {
     number: u64,

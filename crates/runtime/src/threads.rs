@@ -2,6 +2,9 @@
 //!
 //! A process starts the threads that it cannot work without at startup, and fails there with a clear error. All later
 //! threads only add concurrency: if one is refused, its work waits for a thread that exists.
+//!
+//! The threads of a burst must also exit again, because each one that has served as a runtime worker keeps a megabyte
+//! or more of allocator pages.
 
 use std::io;
 use std::sync::Arc;
@@ -16,8 +19,11 @@ use crate::Blocking;
 
 /// The number of threads that a runtime keeps for blocking work.
 const RESERVE_THREADS: usize = 4;
-/// Well below the 10 s after which tokio ends an idle thread.
-const RESERVE_INTERVAL: Duration = Duration::from_secs(6);
+/// A runtime's idle thread exits after this time. tokio wakes its idle threads in turn, so it keeps as many of them as
+/// it gets blocking jobs in this time. With its default of 10 s, even a light load would keep hundreds.
+const KEEP_ALIVE: Duration = Duration::from_millis(250);
+/// Below [`KEEP_ALIVE`], but above half of it, so that the reserve's own jobs keep no further threads alive.
+const RESERVE_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Explains the error of a refused thread, which by itself says only "Resource temporarily unavailable".
 #[must_use]
@@ -78,7 +84,7 @@ pub fn build_runtime(builder: &mut Builder) -> io::Result<Runtime> {
     let workers: usize =
         configured.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
     check_available(workers + 1 + RESERVE_THREADS)?;
-    let runtime = builder.enable_all().build()?;
+    let runtime = builder.enable_all().thread_keep_alive(KEEP_ALIVE).build()?;
     let (running, shutdown) = sync_channel(0);
     runtime.spawn(async move {
         // The runtime drops its tasks before it waits for its blocking jobs.
@@ -102,12 +108,68 @@ fn keep_reserve(shutdown: Receiver<()>) {
         if shutdown.recv_timeout(RESERVE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return;
         }
+        let are_jobs_waiting = Arc::strong_count(&gate) > 1;
+        if are_jobs_waiting {
+            // The reserve is busy, or it has exited during a pause of the process and cannot be replaced. This thread
+            // therefore works off the queue, and the loop continues in the job at its end.
+            return Blocking::Aside.run_detached(move || keep_reserve(shutdown));
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Barrier;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(20);
+
+    #[test]
+    fn threads_of_a_burst_exit_under_a_light_load() {
+        const BURST_THREADS: usize = 64;
+        const JOB_INTERVAL: Duration = Duration::from_millis(25);
+        let threads = Arc::new(AtomicUsize::new(0));
+        let started = Arc::clone(&threads);
+        let stopped = Arc::clone(&threads);
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(1);
+        builder.on_thread_start(move || {
+            started.fetch_add(1, Ordering::Relaxed);
+        });
+        builder.on_thread_stop(move || {
+            stopped.fetch_sub(1, Ordering::Relaxed);
+        });
+        let runtime = build_runtime(&mut builder).unwrap();
+
+        let all_running = Arc::new(Barrier::new(BURST_THREADS + 1));
+        for _ in 0..BURST_THREADS {
+            let all_running = Arc::clone(&all_running);
+            runtime.spawn_blocking(move || all_running.wait());
+        }
+        all_running.wait();
+
+        let light_load = async {
+            while threads.load(Ordering::Relaxed) > BURST_THREADS / 2 {
+                Blocking::Aside.run(|| ()).await.unwrap();
+                tokio::time::sleep(JOB_INTERVAL).await;
+            }
+        };
+        let shrunk = runtime.block_on(async { tokio::time::timeout(TIMEOUT, light_load).await });
+        assert!(shrunk.is_ok(), "{threads:?} threads remain");
+    }
+
+    #[test]
+    fn blocking_jobs_run_even_if_the_reserve_has_no_threads() {
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(1).max_blocking_threads(1);
+        let runtime = build_runtime(&mut builder).unwrap();
+        for number in 0..3 {
+            let job = async { tokio::time::timeout(TIMEOUT, Blocking::Aside.run(|| ())).await };
+            assert!(matches!(runtime.block_on(job), Ok(Ok(()))), "job {number} did not run");
+        }
+    }
 
     #[test]
     fn reserve_does_not_keep_a_runtime_from_shutting_down() {

@@ -34,7 +34,7 @@ const SLOT_BYTES: usize = 2 * VALUE_BYTES;
 const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
 
 /// Reads have their own pool of blocking threads. Those of the node's runtime take turns as its workers, so a burst of
-/// reads would leave dozens of threads that never exit, each with a worker's share of the allocator's free pages.
+/// reads would leave a busy node with dozens of threads, each with a worker's share of the allocator's free pages.
 /// The permits of [`Readers`] limit its size.
 static THREADS: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("reader", usize::MAX));
 
