@@ -27,7 +27,7 @@ async fn is_serving(cluster: &Cluster, node: u16) -> bool {
 
 #[tokio::test]
 async fn restarted_node_is_not_reported_as_ready_or_healthy_until_it_has_caught_up() {
-    // At this rate the snapshot of 24 MiB takes about nine seconds.
+    // At this rate the snapshot of 24 MiB takes over four seconds.
     let flags = vec!["--snapshot-rate=8MiB".to_owned()];
     let layout = Layout { lanes: 1, flags, ..Layout::with_log(1, 4) };
     let mut cluster = Cluster::start_with_layout(program(), "catch-up", &layout).await.unwrap();

@@ -101,10 +101,10 @@ settings! {
         /// time, so it takes longer with a lot of data.
         #[serde(with = "units::text")]
         verify_every: Duration = Duration::from_millis(10 * 60_000),
-        /// Limit in bytes per second on creating, sending and installing snapshots, which moves and lagging nodes need.
-        /// It must be at least 8MiB; 0 means no limit. The limit is lifted only if a slow copy risks
-        /// filling the sender's disk or losing the log entries that the receiver needs next, and for a backup's export
-        /// after its first minute.
+        /// Limit in bytes per second on sending snapshots, which moves and lagging nodes need. Creating and installing
+        /// them runs at up to four times this rate. It must be at least 8MiB; 0 means no limit. The limit is lifted
+        /// only if a slow copy risks filling the sender's disk or losing the log entries that the receiver needs next,
+        /// and for a backup's export after its first minute.
         #[serde(with = "units::text")]
         snapshot_rate: ByteSize = ByteSize(64 << 20),
         /// Format of the log on standard error: `text` or `json`.

@@ -346,7 +346,12 @@ impl SnapshotView {
                 if !matches!(purpose, Purpose::Checkpoint) {
                     self.store.activity.copied(self.group, bytes);
                 }
-                self.store.throttle.pass(bytes, pace.next(usable_bytes, bytes)).await;
+                let period = pace.next(usable_bytes, bytes);
+                if matches!(purpose, Purpose::Transfer(_)) {
+                    self.store.throttle.pass_local(bytes, period).await;
+                } else {
+                    self.store.throttle.pass(bytes, period).await;
+                }
             }
         }
         Ok(writer.finish(id))

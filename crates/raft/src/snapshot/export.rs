@@ -133,7 +133,7 @@ async fn measure(view: &SnapshotView, views: &Arc<Views>) -> io::Result<Manifest
             crc.update(&chunk);
             bytes += chunk.len() as u64;
             store.activity.copied(view.group, chunk.len() as u64);
-            store.throttle.pass(chunk.len() as u64, period).await;
+            store.throttle.pass_local(chunk.len() as u64, period).await;
         }
         files.push(FileEntry { id, bytes, crc: crc.finalize() });
     }

@@ -94,7 +94,7 @@ pub(crate) async fn stage(
             (file_import, is_finished) = store.run(step).await?;
             let imported = (file_import.bytes - before) as u64;
             store.activity.copied(manifest.group, imported);
-            store.throttle.pass(imported, period).await;
+            store.throttle.pass_local(imported, period).await;
         }
         bytes += file_import.bytes;
         import = file_import.import;

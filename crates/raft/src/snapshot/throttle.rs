@@ -1,7 +1,8 @@
 //! The snapshot rate limit, which leaves disk, network and CPU capacity for requests.
 //!
 //! A snapshot has three steps: export, transfer and installation. Each works in chunks, and all steps on a node share
-//! one rate. Idle time earns no credit, so there are no bursts.
+//! one rate. A transfer pays for all of its bytes, and the two local steps for a quarter each, so a copy takes 1.5 times
+//! its size divided by the rate. Idle time earns no credit, so there are no bursts.
 //!
 //! Writes wait for the log, which shares the disk with snapshots. The rate therefore drops to a quarter while the syncs
 //! of a busy log stall. An idle node, or one whose disk keeps up, uses the whole rate.
@@ -31,6 +32,8 @@ const HURRY_PERIOD: Duration = Duration::from_secs(3);
 /// While the log stalls, the rate is divided by this number, but not to less than the minimum in bytes per second.
 const YIELD_DIVISOR: u64 = 4;
 const MIN_YIELDING_RATE: u64 = 8 << 20;
+/// The export and the installation of a copy run at this multiple of the rate.
+const LOCAL_RATE_FACTOR: u64 = 4;
 
 /// The rate limiter that all snapshots of a node share.
 #[derive(Debug)]
@@ -157,6 +160,11 @@ impl Throttle {
         }
     }
 
+    /// Like [`Self::pass`], for a chunk that is exported for a transfer, or installed after one.
+    pub(crate) async fn pass_local(&self, bytes: u64, period: ThrottlePeriod) {
+        self.pass(bytes.div_ceil(LOCAL_RATE_FACTOR), period).await;
+    }
+
     fn current_rate(&self) -> u64 {
         let rate = self.rate.load(Ordering::Relaxed);
         let yields = !self.is_hurried() && self.log_syncs.get().is_some_and(|it| it.has_stalled());
@@ -221,6 +229,15 @@ mod tests {
         throttle.set_log_long(false);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(throttle.current_rate(), 64 << 20, "the writes have stopped");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn local_steps_run_at_four_times_the_rate() {
+        let (throttle, started) = (Throttle::new(1_000), Instant::now());
+        for _ in 0..41 {
+            throttle.pass_local(1_000, throttle.begin()).await;
+        }
+        assert_eq!(started.elapsed().as_secs(), 10);
     }
 
     #[tokio::test(start_paused = true)]

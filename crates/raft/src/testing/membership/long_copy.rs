@@ -14,14 +14,14 @@ use crate::weaken::Weakened;
 /// How long the copies in these tests may make no progress.
 const LIMIT: Duration = Duration::from_secs(4);
 
-/// A group whose snapshot has two files, each of which takes 1.7 s per step, and a new replica on node 4.
+/// A group whose snapshot has two files, each of which takes 3.4 s to send, and a new replica on node 4.
 async fn with_slow_snapshots(seed: u64) -> TestCluster {
     let cluster = Box::pin(node_4_is_new(seed, Weakened::default())).await;
     for name in ["a", "z"] {
         cluster.propose(1, &name.repeat(500), 1, TIMEOUT).await.expect("the cluster works");
     }
     for node in [1, 4] {
-        cluster.host(node).stores.snapshots.throttle.set_rate(300);
+        cluster.host(node).stores.snapshots.throttle.set_rate(150);
     }
     cluster
 }
