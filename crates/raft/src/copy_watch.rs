@@ -155,6 +155,12 @@ impl CopyWatch {
         self.tracker.lock().total_bytes = bytes;
     }
 
+    /// Counts the work of earlier attempts: the whole export, and `held_bytes` of the transfer.
+    pub(crate) fn resume_at(&self, held_bytes: u64) {
+        let mut tracker = self.tracker.lock();
+        tracker.copied_bytes = tracker.total_bytes.saturating_add(held_bytes);
+    }
+
     /// Counts hashing, and applying the log up to `index`, as progress from now on.
     pub(crate) fn await_digest(&self, index: u64) {
         self.tracker.lock().digest_index = Some(index);

@@ -1,6 +1,6 @@
 //! The in-memory state of one replica, such as its leader lease, vote promises and apply progress.
 //!
-//! The replica's openraft adapters, peer clients and readers share it. It owns no tasks or files, and nothing in it is
+//! The replica's openraft adapters, peer clients and readers share it. It owns no tasks, and nothing in it is
 //! durable.
 
 mod appends;
@@ -36,6 +36,7 @@ use crate::replica::members::Members;
 use crate::replica::progress::Progress;
 use crate::replica::promises::Promises;
 use crate::replica::retries::SnapshotRetries;
+use crate::snapshot::kept::ExportSlot;
 
 pub(crate) use checkpoints::Checkpoints;
 pub(crate) use patience::Patience;
@@ -65,6 +66,7 @@ pub(crate) struct ReplicaState {
     pub(crate) checkpoints: Checkpoints,
     pub(crate) receivers: Receivers,
     pub(crate) snapshot_retries: SnapshotRetries,
+    pub(crate) export_slot: Arc<ExportSlot>,
     pub(crate) digests: Arc<Digests>,
     /// The node's counters, or a private default until `with_meter` is called.
     pub(crate) meter: Arc<Meter>,
@@ -118,6 +120,7 @@ impl ReplicaState {
             checkpoints: Checkpoints::default(),
             receivers: Receivers::default(),
             snapshot_retries: SnapshotRetries::default(),
+            export_slot: Arc::default(),
             digests: Arc::new(Digests::new()),
             meter: Arc::default(),
             catch_up: CatchUpBytes::default(),

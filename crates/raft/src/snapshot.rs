@@ -28,7 +28,8 @@
 //!
 //! # Failure
 //!
-//! A failed or rejected transfer restarts from the beginning, with exponential backoff. Temporary files left by a crash
+//! A failed or rejected transfer is retried with exponential backoff. The sender keeps its export ([`kept`]) and the
+//! receiver its complete files ([`partial`]), so the retry sends only the rest. Other temporary files left by a crash
 //! are deleted at startup, and the machine removes rows under unreferenced prefixes. A failed installation halts the
 //! replica (W8). A replica that lost its engine stays absent if it has no valid retained snapshot that connects to its
 //! log.
@@ -37,7 +38,9 @@ pub(crate) mod activity;
 pub(crate) mod export;
 pub(crate) mod files;
 pub(crate) mod install;
+pub(crate) mod kept;
 pub(crate) mod pacer;
+pub(crate) mod partial;
 pub(crate) mod rebuild;
 pub(crate) mod retained;
 pub(crate) mod store;
@@ -79,7 +82,7 @@ pub(crate) enum SnapshotContent {
     MetadataOnly,
     /// Point-in-time views of the engine, which are written to files on demand.
     View(Arc<SnapshotView>),
-    /// Files received from the leader.
+    /// Files received from the leader, or the leader's kept export.
     Stored(Arc<StoredSnapshot>),
 }
 

@@ -92,6 +92,7 @@ impl LogPurger {
 
     async fn check(&self, state: &mut PurgeState) -> io::Result<()> {
         let groups = self.registry.groups();
+        self.maintain_broken_transfers(&groups).await;
         let mut lacks_split = false;
         // Runs even if this node never purges, because followers need the majority's checkpoint to purge.
         for group in &groups {
@@ -158,6 +159,23 @@ impl LogPurger {
         }
         self.stores.snapshots.throttle.set_log_long(is_urgent);
         Ok(())
+    }
+
+    /// Retains the log after each kept export, and deletes the files that no retry will use.
+    async fn maintain_broken_transfers(&self, groups: &[Arc<Group>]) {
+        for group in groups {
+            let Some(kept) = group.replica.kept_export() else { continue };
+            let (target, last) = (kept.target.0, kept.last_index());
+            // Only the reply was lost if the receiver is following the log.
+            let members = group.membership().members;
+            if members.iter().any(|member| member.replica == target && member.matched >= last) {
+                group.replica.export_slot.discard(&kept.files);
+            } else {
+                group.replica.receivers.copying(target, last, self.clock.boot());
+            }
+        }
+        // This fails only on a panic or a shutdown.
+        let _ = self.stores.snapshots.sweep_kept().await;
     }
 
     /// Syncs the engine if a checkpoint is due.
@@ -244,6 +262,7 @@ impl LogPurger {
         if purged.is_some_and(|purged| purged.index >= upto) || upto == 0 {
             return None;
         }
+        group.replica.export_slot.before_purge(upto);
         // A stopped Raft core is reported elsewhere. The snapshot is ready by the next check at the latest.
         let _ = group.raft.trigger().snapshot().await;
         let _ = group.raft.trigger().purge_log(upto).await;

@@ -1,7 +1,8 @@
 //! Tracks which log entries a leader's snapshot receivers still need. `host::retention` decides whether to keep them.
 //!
 //! A replica is a receiver from the start of its snapshot's export until it has replayed the entries written meanwhile.
-//! Only progress renews that status, so a dead or stuck replica loses it after [`RETENTION_GRACE`].
+//! Only progress or a kept export (`snapshot::kept`) renews that status. A dead or stuck replica then loses it after
+//! [`RETENTION_GRACE`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

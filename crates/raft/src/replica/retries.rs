@@ -37,6 +37,8 @@ pub(crate) struct SnapshotRetries {
 struct Retry {
     delay: Duration,
     not_before: Option<Instant>,
+    /// The most files that the receiver has held of a broken transfer.
+    held_files: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +69,15 @@ impl SnapshotRetries {
         retry.not_before = Some(Instant::now() + retry.delay);
     }
 
+    /// Resets the backoff if the receiver holds more files than ever before, because the copy is getting somewhere.
+    pub(crate) fn resumed(&self, node: NodeId, held_files: usize) {
+        let mut retries = self.retries.lock();
+        let retry = retries.entry((node, None)).or_default();
+        if held_files > retry.held_files {
+            *retry = Retry { held_files, ..Retry::default() };
+        }
+    }
+
     pub(crate) fn succeeded(&self, node: NodeId) {
         self.retries.lock().retain(|(to, _), _| *to != node);
     }
@@ -90,6 +101,17 @@ impl SnapshotRetries {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn backoff_grows_only_while_a_resumed_transfer_gains_no_file() {
+        let (retries, node) = (SnapshotRetries::default(), NodeId(3));
+        for (held_files, factor) in [(0, 1), (0, 2), (1, 1), (2, 1), (2, 2), (1, 4)] {
+            retries.resumed(node, held_files);
+            retries.failed(node, FailedAt::Export);
+            let expected = Instant::now() + factor * MIN_DELAY;
+            assert_eq!(retries.delayed_until(node, ReplicaId(1)), Some(expected), "{held_files}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn absent_replica_does_not_delay_its_replacement_on_the_same_node() {

@@ -26,6 +26,7 @@ use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::type_config::alias::SnapshotMetaOf;
 
+use super::partial::FileSet;
 use super::store::{SnapshotDir, SnapshotStore};
 use crate::types::group_state::GroupState;
 use crate::types::{LogId, Malformed, TypeConfig};
@@ -129,6 +130,17 @@ impl Manifest {
     /// The total size of all files.
     pub(crate) fn bytes(&self) -> u64 {
         self.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes))
+    }
+
+    /// The files with their positions, by which a transfer names them.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = (u32, FileEntry)> {
+        (0..).zip(self.files.iter().copied())
+    }
+
+    /// The total size of some files.
+    pub(crate) fn bytes_of(&self, files: &FileSet) -> u64 {
+        let chosen = self.positions().filter(|(position, _)| files.contains(position));
+        chosen.fold(0, |sum, (_, file)| sum.saturating_add(file.bytes))
     }
 }
 
@@ -339,13 +351,18 @@ pub struct FileCursor {
     pub crc: u32,
 }
 
-/// A complete snapshot on disk. Dropping it deletes its directory.
+/// A complete snapshot on disk. Dropping it drops its [`SnapshotDir`].
 pub(crate) struct StoredSnapshot {
     snapshot_dir: SnapshotDir,
     manifest: Manifest,
 }
 
 impl StoredSnapshot {
+    /// `snapshot_dir` must hold the manifest and all of its files.
+    pub(crate) fn new(snapshot_dir: SnapshotDir, manifest: Manifest) -> Self {
+        Self { snapshot_dir, manifest }
+    }
+
     /// Completes a snapshot by writing its manifest.
     pub(crate) async fn seal(snapshot_dir: SnapshotDir, manifest: Manifest) -> io::Result<Self> {
         let (disk, path) = (snapshot_dir.store().disk(), snapshot_dir.path().join(MANIFEST));
@@ -369,6 +386,7 @@ impl StoredSnapshot {
     }
 
     /// Reads all files back and checks them against the manifest.
+    #[cfg(test)]
     pub(crate) async fn verify(&self) -> io::Result<()> {
         verify(self.snapshot_dir.store(), self.snapshot_dir.path(), &self.manifest).await
     }

@@ -33,6 +33,7 @@ use annulus_types::{GroupId, ReplicaId};
 use annulus_wal::StreamId;
 
 use super::files::{MANIFEST, Manifest, StoredSnapshot, file_name, invalid, verify};
+use super::partial::PARTIAL_PREFIX;
 use super::store::{CUT_PREFIX, SnapshotStore};
 
 const RETAINED_PREFIX: &str = "kept-";
@@ -87,6 +88,7 @@ pub(crate) async fn retain(snapshot: &StoredSnapshot, stream: StreamId) -> io::R
     let store = snapshot.snapshot_dir().store();
     let (disk, root) = (store.disk(), store.dir().to_owned());
     let dir = snapshot.snapshot_dir().path().to_owned();
+    store.discard_partial(&dir);
     store.run(move || retain_dir(disk.as_ref(), &root, &dir, stream)).await
 }
 
@@ -187,7 +189,7 @@ pub(super) fn find(disk: &dyn Disk, root: &Path, stream: StreamId) -> io::Result
 }
 
 /// Removes the directories in `root` that `should_keep` rejects; it gets `None` for temporary snapshots. Those of
-/// backups stay. Blocks on the disk. Failures only waste space and are logged.
+/// backups and partial snapshots stay. Blocks on the disk. Failures only waste space and are logged.
 pub(super) fn clear(
     disk: &dyn Disk,
     root: &Path,
@@ -197,7 +199,8 @@ pub(super) fn clear(
         tracing::warn!(folder = %root.display(), %error, "cannot list old snapshots");
         Vec::new()
     });
-    let snapshots = names.iter().filter(|name| !name.starts_with(CUT_PREFIX));
+    let stays = |name: &str| name.starts_with(CUT_PREFIX) || name.starts_with(PARTIAL_PREFIX);
+    let snapshots = names.iter().filter(|name| !stays(name));
     for name in snapshots.filter(|name| !should_keep(RetainedName::parse(name))) {
         let dir = root.join(name);
         if let Err(error) = disk.remove_dir_all(&dir) {

@@ -1,22 +1,25 @@
 //! The node's snapshot directory: naming, concurrency limits and blocking disk access.
 //!
-//! Snapshots that are being sent or received are temporary: they are not durable, and leftovers are deleted at startup.
-//! Installed snapshots are retained (`retained`), and are deleted at startup only if the log no longer knows their
-//! replica. The files of backups are here too, and `cut` deletes their leftovers.
+//! Snapshots that are being sent or received are temporary and not durable. A start deletes the leftovers, except for
+//! partly received ones (`partial`). Installed snapshots are retained (`retained`), and are deleted at startup only if
+//! the log no longer knows their replica. The files of backups are here too, and `cut` deletes their leftovers.
 //!
 //! # Invariants
 //!
 //! - At most two groups hold engine views for a snapshot, at most two for a digest, and at most two snapshots are being
 //!   received (E2). At most two backups hold views. Each peer node is sent one snapshot at a time.
-//! - A [`SnapshotDir`] is deleted when it is dropped, unless it was kept or renamed. A process never reuses a name,
-//!   so a new snapshot cannot disturb the transfer of an older one.
+//! - A [`SnapshotDir`] is deleted when it is dropped, unless it was kept or renamed, or is a partial snapshot. A
+//!   process never reuses a name, so a new snapshot cannot disturb the transfer of an older one.
 //! - Disk access never blocks a runtime thread: see [`SnapshotStore::run`].
 
-use std::collections::BTreeMap;
+mod resume;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use annulus_runtime::disk::Space;
 use annulus_runtime::{Blocking, Disk};
@@ -26,9 +29,12 @@ use annulus_types::{DiskReserve, GroupId, NodeId};
 use annulus_wal::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::activity::Activity;
+use super::kept::ExportSlot;
 use super::pacer::Pacer;
+use super::partial::Partials;
 use super::retained;
 use super::throttle::Throttle;
 
@@ -39,6 +45,8 @@ const MAX_RECEIVES: usize = 2;
 const MAX_DIGESTS: usize = 2;
 /// The maximum number of backups that hold engine views at once, each of all groups that this node leads.
 const MAX_CUTS: usize = 2;
+/// How long a group keeps its precedence for a send permit. openraft retries five times a second.
+const PRECEDENCE_PERIOD: Duration = Duration::from_secs(2);
 /// Starts the name of a directory with the files of a backup.
 pub(super) const CUT_PREFIX: &str = "backup-";
 
@@ -53,6 +61,11 @@ pub(crate) struct SnapshotStore {
     cuts: Arc<Semaphore>,
     /// One send permit per receiving node.
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    /// Until when each node's permit is reserved for the retry of a broken transfer.
+    precedence: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The replicas that may have a kept export, oldest first.
+    export_slots: Mutex<VecDeque<Weak<ExportSlot>>>,
+    pub(crate) partials: Partials,
     pub(crate) throttle: Throttle,
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) activity: Activity,
@@ -78,6 +91,14 @@ impl SnapshotStore {
         is_engine_crash_safe: bool,
     ) -> Arc<Self> {
         retained::clear(disk.as_ref(), &dir, |retained| retained.is_some());
+        let (partials, mut unwanted) = Partials::inherit(disk.as_ref(), &dir);
+        if partials.idle_bytes(None) > 0 {
+            // The replicas need space to open, and the reserve is not known yet.
+            let free = disk.space(&dir).map_or(0, |space| space.free);
+            let needed = |bytes| space_for_copies(bytes, is_engine_crash_safe);
+            unwanted.extend(partials.release(|manifest| free < needed(manifest.bytes())));
+        }
+        resume::remove_dirs(disk.as_ref(), unwanted);
         Arc::new(Self {
             disk,
             dir,
@@ -87,6 +108,9 @@ impl SnapshotStore {
             digests: Arc::new(Semaphore::new(MAX_DIGESTS)),
             cuts: Arc::new(Semaphore::new(MAX_CUTS)),
             turns: Mutex::default(),
+            precedence: Mutex::default(),
+            export_slots: Mutex::default(),
+            partials,
             throttle: Throttle::new(rate),
             pacer: Arc::default(),
             activity: Activity::default(),
@@ -175,6 +199,7 @@ impl SnapshotStore {
         let Space { free, total } = self.space().await?;
         let reserve = DiskReserve::reported(self.reserve_bytes()).on(total);
         let needed = bytes.saturating_add(left(reserve));
+        let free = self.make_room(free, needed, None).await?;
         if free >= needed {
             return Ok(free - needed);
         }
@@ -210,6 +235,15 @@ impl SnapshotStore {
         let mut turns = self.turns.lock();
         let turn = turns.entry(node).or_insert_with(|| Arc::new(Semaphore::new(1)));
         Arc::clone(turn).try_acquire_owned().ok()
+    }
+
+    /// Makes new transfers to `node` wait for a moment, so that a broken one continues before its files expire.
+    pub(crate) fn claim_precedence(&self, node: NodeId) {
+        self.precedence.lock().insert(node, Instant::now() + PRECEDENCE_PERIOD);
+    }
+
+    pub(crate) fn is_precedence_claimed(&self, node: NodeId) -> bool {
+        self.precedence.lock().get(&node).is_some_and(|until| Instant::now() < *until)
     }
 
     /// A permit to hold engine views for a digest; `None` if all are taken.
@@ -289,7 +323,7 @@ impl Drop for ReceivePermit {
     }
 }
 
-/// The directory of one snapshot, deleted on drop.
+/// The directory of one snapshot. It is deleted on drop, unless it is a partial snapshot that a retry can continue.
 pub(crate) struct SnapshotDir {
     store: Arc<SnapshotStore>,
     path: PathBuf,
@@ -321,14 +355,7 @@ impl Drop for SnapshotDir {
         if *self.is_kept.get_mut() {
             return;
         }
-        let (disk, path) = (self.store.disk(), std::mem::take(&mut self.path));
-        let remove = move || match disk.remove_dir_all(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // The next startup deletes it.
-                tracing::info!(folder = %path.display(), %error, "cannot remove snapshot directory");
-            }
-            Ok(()) | Err(_) => {}
-        };
-        self.store.blocking.run_detached(remove);
+        let unwanted = self.store.partials.suspend(std::mem::take(&mut self.path));
+        self.store.remove_detached(unwanted);
     }
 }

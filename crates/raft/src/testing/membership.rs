@@ -5,5 +5,6 @@ mod digest;
 mod long_copy;
 mod manager_epoch;
 mod replace;
+mod resume;
 mod retire;
 mod seed;

@@ -10,4 +10,4 @@ pub(crate) mod openraft_suite;
 mod panics;
 mod purge;
 mod rebuild;
-mod snapshot;
+pub(super) mod snapshot;

@@ -513,9 +513,18 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         if replica.snapshot_retries.delayed_until(self.node, self.target).is_some() {
             return Err(later());
         }
-        let SnapshotContent::View(view) = snapshot.snapshot else { return Err(later()) };
+        let store = &self.factory.snapshots;
+        let is_retry = matches!(snapshot.snapshot, SnapshotContent::Stored(_))
+            && replica.kept_export().is_some_and(|kept| kept.target.1 == self.node);
+        if is_retry {
+            store.claim_precedence(self.node);
+        } else if matches!(snapshot.snapshot, SnapshotContent::MetadataOnly)
+            || store.is_precedence_claimed(self.node)
+        {
+            return Err(later());
+        }
         // A returning node needs many snapshots. Writing all at once would double the data on this disk.
-        let _turn = self.factory.snapshots.try_send_permit(self.node).ok_or_else(later)?;
+        let _turn = store.try_send_permit(self.node).ok_or_else(later)?;
         // A learner belongs to a move, which may use the reserve only to copy a group's only voter.
         let members = &replica.members;
         let keep_reserve =
@@ -531,7 +540,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let sent = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            sent = Box::pin(sending.run(&view)) => sent,
+            sent = Box::pin(sending.run(store, snapshot.snapshot)) => sent,
         };
         sent.map(SnapshotResponse::new).map_err(|error| {
             let (peer, replica) = (self.node, self.target);

@@ -22,8 +22,8 @@
 //!
 //! # Failure
 //!
-//! A cancelled or failed transfer leaves nothing on the receiver, and the caller retries. If only the reply was lost,
-//! the retry finds that the replica is no longer empty.
+//! The caller retries a cancelled or failed transfer, which then continues from the kept export, even for another
+//! replica id. If only the reply was lost, the retry finds that the replica is no longer empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,12 +143,6 @@ impl Group {
         }
         let checked = check_receiver(&self.links, &self.replica, node);
         checked.map_err(|error| Error::not_ready(error.to_string()))?;
-        let view = self.take_view(watch).await?;
-        let is_log_smaller =
-            |bytes| self.log.state().purged.is_none() && !self.log.is_larger_than(bytes);
-        if is_log_smaller(view.min_bytes()) {
-            return Ok(0);
-        }
         let sending = SnapshotSender {
             links: Arc::clone(&self.links),
             replica: Arc::clone(&self.replica),
@@ -157,14 +151,24 @@ impl Group {
             vote: vote(leading),
             keep_reserve,
         };
-        let exported = sending.export(&view, watch).await;
-        let stored = exported.map_err(|error| Error::not_ready(error.to_string()))?;
-        let (bytes, last) = (stored.manifest().bytes(), stored.manifest().last());
-        let last = last.map_err(|error| Error::not_ready(error.to_string()))?;
-        if is_log_smaller(bytes) {
-            return Ok(0);
-        }
-        let sent = sending.send(&stored, watch).await;
+        let (manifest, sent) = if let Some(kept) = self.replica.kept_export() {
+            (kept.files.manifest().clone(), sending.resume(kept.files, watch).await)
+        } else {
+            let view = self.take_view(watch).await?;
+            let is_log_smaller =
+                |bytes| self.log.state().purged.is_none() && !self.log.is_larger_than(bytes);
+            if is_log_smaller(view.min_bytes()) {
+                return Ok(0);
+            }
+            let exported = sending.export(&view, watch).await;
+            let export = exported.map_err(|error| Error::not_ready(error.to_string()))?;
+            if is_log_smaller(export.manifest().bytes()) {
+                return Ok(0);
+            }
+            (export.manifest().clone(), sending.send(&export, watch).await)
+        };
+        let bytes = manifest.bytes();
+        let last = manifest.last().map_err(|error| Error::not_ready(error.to_string()))?;
         let found = sent.map_err(|error| Error::not_ready(error.to_string()))?;
         if wal_vote(&found) != leading {
             return Err(self.not_leader());

@@ -13,11 +13,15 @@
 //! - A snapshot waits for the other incoming one, unless both fit above the disk reserve.
 //! - With `keep_reserve`, it must fit there alone too, and the space is measured again after every write.
 //! - A snapshot is acknowledged only once its entries are durable here, even if it did not have to be installed (L9).
-//! - A probe goes through the same checks as a header and stores nothing.
+//! - A probe goes through the same checks as a header and stores nothing. Its reply lists the files that the sender
+//!   may skip (`snapshot::partial`).
 //!
 //! # Failure
 //!
-//! Any error ends the call with a reason. The files are deleted, and the sender starts over.
+//! Any error ends the call with a reason. The complete files stay for the retry, unless this node's disk has failed or
+//! lacks space, or the snapshot is invalid.
+
+mod incoming;
 
 use std::io;
 use std::sync::Arc;
@@ -27,25 +31,23 @@ use annulus_peers::{BootCheckError, BootReport, Links, Malformed, frames};
 use annulus_proto::v1;
 use annulus_proto::v1::snapshot_part::Part;
 use annulus_runtime::Tasks;
-use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{GroupId, NodeId, ReplicaId};
-use bytes::BytesMut;
 use openraft::RaftState;
 use openraft::storage::Snapshot;
 use tonic::{Status, Streaming};
 
+use self::incoming::IncomingSnapshot;
 use crate::group::Group;
 use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
-use crate::snapshot::files::{CHUNK_BYTES, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot};
-use crate::snapshot::store::{JOURNAL_BYTES, SnapshotDir, SnapshotStore, space_for_copies};
-use crate::snapshot::throttle::ThrottlePeriod;
-use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
+use crate::snapshot::files::Manifest;
+use crate::snapshot::partial::FileSet;
+use crate::snapshot::store::{JOURNAL_BYTES, SnapshotStore, space_for_copies};
+use crate::types::{LogId, TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::{Weaken, Weakened};
 
 /// The transfer is aborted if no part arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const BLOCK_BYTES: u64 = 4_096;
 
 #[derive(Debug, thiserror::Error)]
 enum ReceiveError {
@@ -60,8 +62,8 @@ enum ReceiveError {
     /// Senders compare this text, so it must not change.
     #[error("no such replica")]
     NoSuchReplica,
-    #[error("{0}")]
-    NotNow(&'static str),
+    #[error("the disk is full")]
+    DiskFull,
     #[error(
         "the snapshot needs {needed} free bytes on the receiver, which has {free}; free up space or enlarge its disk"
     )]
@@ -81,6 +83,15 @@ enum ReceiveError {
     Files(#[from] io::Error),
     #[error("the replica has stopped")]
     Stopped,
+    #[error("the files that the sender skips are no longer here")]
+    NotHeld,
+}
+
+impl ReceiveError {
+    /// Whether a retry can use the files that have arrived.
+    fn is_resumable(&self) -> bool {
+        matches!(self, Self::Broken(_) | Self::Incomplete | Self::Corrupt(_) | Self::Stopped)
+    }
 }
 
 /// Receives the snapshots that leaders send to this node.
@@ -102,6 +113,9 @@ impl SnapshotReceiver {
                 return Status::resource_exhausted(refusal.to_string());
             }
             tracing::info!(reason = %refusal, "snapshot rejected");
+            if matches!(refusal, ReceiveError::DiskFull | ReceiveError::NoSpace { .. }) {
+                return Status::out_of_range(refusal.to_string());
+            }
             Status::failed_precondition(refusal.to_string())
         })
     }
@@ -117,10 +131,25 @@ impl SnapshotReceiver {
         self.check_sender_boot(&header).await?;
         let is_probe = header.probe;
         let keeps_reserve = header.keep_reserve;
+        let skipped: FileSet = header.skipped_files.iter().copied().collect();
         let (group, vote, manifest) = self.addressee(header)?;
-        if group.replica.disk_limits.rejects_entries() {
-            return Err(ReceiveError::NotNow("the disk is full"));
+        // The reply to an earlier transfer may have been lost, or its installation may still be running.
+        if (is_probe || !skipped.is_empty()) && has_committed(&group, manifest.last()?).await? {
+            let all: FileSet = manifest.positions().map(|(position, _)| position).collect();
+            if is_probe {
+                return Ok(probe_reply(all));
+            }
+            if skipped == all {
+                // openraft does not install a snapshot of committed entries, so it needs no files.
+                return install(&group, vote, &manifest, SnapshotContent::MetadataOnly).await;
+            }
         }
+        if group.replica.disk_limits.rejects_entries() {
+            return Err(ReceiveError::DiskFull);
+        }
+        // An earlier call for this snapshot may not have noticed yet that its connection is broken.
+        let held = self.snapshots.partials.held(&manifest).ok_or(ReceiveError::Busy)?;
+        let reused_bytes = manifest.bytes_of(if is_probe { &held } else { &skipped });
         let reserve = self.snapshots.reserve_bytes();
         let needed = if keeps_reserve {
             space_for_copies(manifest.bytes(), self.snapshots.is_engine_crash_safe)
@@ -128,28 +157,36 @@ impl SnapshotReceiver {
         } else {
             manifest.bytes().saturating_mul(2).saturating_add(manifest.bytes().min(JOURNAL_BYTES))
         };
-        let free = check_free(&self.snapshots, needed).await?;
+        let needed = needed - reused_bytes;
+        let reused = (reused_bytes > 0).then_some(&manifest);
+        let free = check_free(&self.snapshots, needed, reused).await?;
         if is_probe {
-            return Ok(v1::SnapshotReply { vote: None });
+            return Ok(probe_reply(held));
         }
         let Some(_permit) = self.snapshots.try_receive_permit(manifest.bytes()) else {
             return Err(ReceiveError::Busy);
         };
-        let may_wait = keeps_reserve || self.snapshots.has_several_incoming();
-        if may_wait && free < reserve + self.snapshots.space_for_incoming() {
-            return Err(ReceiveError::Busy);
-        }
-        let min_free_bytes = keeps_reserve.then_some(needed);
-        let mut incoming =
-            IncomingSnapshot::begin(&self.snapshots, manifest, min_free_bytes).await?;
-        while let Some(part) = next_part(&mut parts).await? {
-            match part {
-                Part::Data(data) => incoming.take(data).await?,
-                Part::Header(_) => return Err(Malformed("the snapshot has a second header").into()),
+        if keeps_reserve || self.snapshots.has_several_incoming() {
+            let for_all = reserve.saturating_add(self.snapshots.space_for_incoming());
+            let for_all = for_all.saturating_sub(reused_bytes);
+            if self.snapshots.make_room(free, for_all, reused).await? < for_all {
+                return Err(ReceiveError::Busy);
             }
         }
-        let stored = incoming.finish().await?;
-        install(&group, vote, stored).await
+        let snapshot_dir = if skipped.is_empty() {
+            self.snapshots.begin_partial(&manifest, manifest.last()?.index).await?
+        } else {
+            let resumed = self.snapshots.resume_partial(&manifest, &skipped).await?;
+            resumed.ok_or(ReceiveError::NotHeld)?
+        };
+        let dir = snapshot_dir.path().to_owned();
+        let min_free_bytes = keeps_reserve.then_some(needed);
+        let incoming = IncomingSnapshot::new(snapshot_dir, manifest, &skipped, min_free_bytes);
+        let received = receive(&group, vote, incoming, parts).await;
+        if !received.as_ref().is_err_and(ReceiveError::is_resumable) {
+            self.snapshots.discard_partial(&dir);
+        }
+        received
     }
 
     /// Checks the header for a rolled-back or copied data directory of the sender, as for a ping (N1).
@@ -202,13 +239,44 @@ impl SnapshotReceiver {
     }
 }
 
-/// Returns the free space, if it is at least `needed`.
-async fn check_free(store: &SnapshotStore, needed: u64) -> Result<u64, ReceiveError> {
-    let free = store.space().await?.free;
+fn probe_reply(held: FileSet) -> v1::SnapshotReply {
+    v1::SnapshotReply { vote: None, held_files: held.into_iter().collect() }
+}
+
+/// Returns the free space, if it is at least `needed`. The files of broken transfers make room, except for `reused`.
+async fn check_free(
+    store: &SnapshotStore,
+    needed: u64,
+    reused: Option<&Manifest>,
+) -> Result<u64, ReceiveError> {
+    let free = store.make_room(store.space().await?.free, needed, reused).await?;
     if free < needed {
         return Err(ReceiveError::NoSpace { needed, free });
     }
     Ok(free)
+}
+
+/// Whether the replica has committed `last`, or has accepted a snapshot that includes it.
+async fn has_committed(group: &Group, last: LogId) -> Result<bool, ReceiveError> {
+    let has_committed = move |state: &RaftState<TypeConfig>| Some(&last) <= state.local_committed();
+    group.raft.with_raft_state(has_committed).await.map_err(|_| ReceiveError::Stopped)
+}
+
+/// Stores the rest of the stream, then installs the snapshot.
+async fn receive(
+    group: &Group,
+    vote: Vote,
+    mut incoming: IncomingSnapshot,
+    mut parts: Streaming<v1::SnapshotPart>,
+) -> Result<v1::SnapshotReply, ReceiveError> {
+    while let Some(part) = next_part(&mut parts).await? {
+        match part {
+            Part::Data(data) => incoming.take(data).await?,
+            Part::Header(_) => return Err(Malformed("the snapshot has a second header").into()),
+        }
+    }
+    let stored = Arc::new(incoming.finish().await?);
+    install(group, vote, stored.manifest(), SnapshotContent::Stored(Arc::clone(&stored))).await
 }
 
 async fn next_part(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, ReceiveError> {
@@ -227,10 +295,10 @@ async fn next_part(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Par
 async fn install(
     group: &Group,
     vote: Vote,
-    stored: StoredSnapshot,
+    manifest: &Manifest,
+    content: SnapshotContent,
 ) -> Result<v1::SnapshotReply, ReceiveError> {
-    let meta = stored.manifest().meta();
-    let last = stored.manifest().last()?;
+    let last = manifest.last()?;
     // Two different committed entries at one index mean that one of the replicas is corrupt.
     let contradicts = move |state: &RaftState<TypeConfig>| {
         let committed = state.local_committed();
@@ -240,122 +308,11 @@ async fn install(
     if contradicts.map_err(|_| ReceiveError::Stopped)? {
         return Err(ReceiveError::Contradiction);
     }
-    let snapshot = Snapshot { meta, snapshot: SnapshotContent::Stored(Arc::new(stored)) };
+    let snapshot = Snapshot { meta: manifest.meta(), snapshot: content };
     let installed = group.raft.install_full_snapshot(vote, snapshot).await;
     let found = installed.map_err(|_| ReceiveError::Stopped)?.vote;
     if found == vote {
         group.replica.promises.record_leader_contact(wal_vote(&vote));
     }
-    Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&found)) })
-}
-
-struct IncomingSnapshot {
-    snapshot_dir: SnapshotDir,
-    manifest: Manifest,
-    /// The index of the current file in the manifest.
-    at: usize,
-    writer: Option<FileWriter>,
-    /// Data received but not written yet.
-    buffer: BytesMut,
-    period: ThrottlePeriod,
-    /// The free space that the rest of the transfer and the installation need, if they must keep the reserve.
-    min_free_bytes: Option<u64>,
-}
-
-impl IncomingSnapshot {
-    async fn begin(
-        store: &Arc<SnapshotStore>,
-        manifest: Manifest,
-        min_free_bytes: Option<u64>,
-    ) -> Result<Self, ReceiveError> {
-        let snapshot_dir = store.reserve_dir(manifest.group, manifest.last()?.index);
-        snapshot_dir.create().await?;
-        let period = store.throttle.begin();
-        Ok(Self {
-            snapshot_dir,
-            manifest,
-            at: 0,
-            writer: None,
-            buffer: BytesMut::new(),
-            period,
-            min_free_bytes,
-        })
-    }
-
-    async fn take(&mut self, data: v1::SnapshotData) -> Result<(), ReceiveError> {
-        let file = usize::try_from(data.file)
-            .map_err(|_| Malformed("snapshot file number is out of range"))?;
-        if file == self.at + 1 {
-            self.close().await?;
-        }
-        let entry = self.manifest.files.get(self.at).filter(|_| file == self.at).copied();
-        let entry = entry.ok_or(Malformed("snapshot parts out of order"))?;
-        let written = self.writer.as_ref().map_or(0, FileWriter::bytes);
-        let bytes = written + (self.buffer.len() + data.data.len()) as u64;
-        if data.data.is_empty() || data.data.len() > PEER_PIECE_BYTES || bytes > entry.bytes {
-            return Err(Malformed("snapshot part has an invalid length").into());
-        }
-        self.buffer.extend_from_slice(&data.data);
-        if self.buffer.len() >= CHUNK_BYTES {
-            self.flush(entry.id).await?;
-        }
-        Ok(())
-    }
-
-    async fn flush(&mut self, id: u64) -> Result<(), ReceiveError> {
-        let (store, data) = (Arc::clone(self.snapshot_dir.store()), self.buffer.split());
-        let (disk, dir) = (store.disk(), self.snapshot_dir.path().to_owned());
-        let writer = self.writer.take();
-        // The file system rounds a file up to whole blocks.
-        let used_bytes = data.len() as u64 + BLOCK_BYTES;
-        self.min_free_bytes = self.min_free_bytes.map(|bytes| bytes.saturating_sub(used_bytes));
-        let syncs = data.len() >= MIN_SYNCED_BYTES && self.period.is_active();
-        let write = move || -> io::Result<FileWriter> {
-            let mut writer = match writer {
-                Some(writer) => writer,
-                None => FileWriter::create(disk.as_ref(), &dir, id)?,
-            };
-            writer.write(&data)?;
-            if syncs {
-                writer.sync()?;
-            }
-            Ok(writer)
-        };
-        self.writer = Some(store.run(write).await?);
-        if let Some(needed) = self.min_free_bytes {
-            check_free(&store, needed).await?;
-        }
-        Ok(())
-    }
-
-    /// Finishes the current file and checks it against the manifest.
-    async fn close(&mut self) -> Result<(), ReceiveError> {
-        let entry = self.manifest.files.get(self.at).copied().ok_or(ReceiveError::Incomplete)?;
-        self.flush(entry.id).await?;
-        let writer = self.writer.take().ok_or(ReceiveError::Incomplete)?;
-        if writer.bytes() < entry.bytes {
-            return Err(ReceiveError::Incomplete);
-        }
-        if writer.finish(entry.id) != entry {
-            return Err(ReceiveError::Corrupt(entry.id));
-        }
-        self.at += 1;
-        Ok(())
-    }
-
-    /// Checks that all files arrived, then verifies them on disk.
-    async fn finish(mut self) -> Result<StoredSnapshot, ReceiveError> {
-        if self.at < self.manifest.files.len() {
-            self.close().await?;
-        }
-        if self.at < self.manifest.files.len() {
-            return Err(ReceiveError::Incomplete);
-        }
-        let stored = StoredSnapshot::seal(self.snapshot_dir, self.manifest).await?;
-        stored.verify().await?;
-        if let Some(needed) = self.min_free_bytes {
-            check_free(stored.snapshot_dir().store(), needed.saturating_sub(BLOCK_BYTES)).await?;
-        }
-        Ok(stored)
-    }
+    Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&found)), held_files: Vec::new() })
 }

@@ -7,10 +7,13 @@
 //!
 //! - Nothing is exported until the receiver has accepted a probe: a header with the estimated size and no data.
 //!   Failures are retried with exponential backoff.
-//! - A leader that must pause sending (R1 a) ends the call early, and the receiver discards the incomplete snapshot.
+//! - A leader that must pause sending (R1 a) ends the call early.
+//! - A retry probes with the manifest of the kept export, and skips only the files that the reply lists.
 //! - Nothing is exported for a node that does not support the group's state machine version (W8).
 //! - The call is aborted when the peer's link goes down, so an unresponsive peer cannot block it.
 //! - A transfer has no time limit while it makes progress (`copy_watch`).
+
+mod attempt;
 
 use std::io;
 use std::sync::Arc;
@@ -20,18 +23,19 @@ use annulus_peers::{Links, Malformed};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::snapshot_part::Part;
-use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{NodeId, ReplicaId};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{Stream, stream};
 use tonic::{Code, Status};
 
+use self::attempt::{Attempt, Parts};
 use crate::copy_watch::{COPY_STALL_TIMEOUT, CopyAborted, CopyWatch};
 use crate::replica::{FailedAt, ReplicaState};
-use crate::snapshot::SnapshotView;
-use crate::snapshot::export::{Export, ExportReader};
-use crate::snapshot::files::{FileEntry, Manifest};
-use crate::snapshot::throttle::ThrottlePeriod;
+use crate::snapshot::export::Export;
+use crate::snapshot::files::{FileEntry, Manifest, StoredSnapshot};
+use crate::snapshot::partial::FileSet;
+use crate::snapshot::store::SnapshotStore;
+use crate::snapshot::{SnapshotContent, SnapshotView};
 use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 
 /// How often to check that the peer's link is still up.
@@ -62,6 +66,8 @@ pub(crate) enum SendError {
     Files(#[from] io::Error),
     #[error("the peer rejected the snapshot: {0}")]
     Refused(String),
+    #[error("the peer rejected the snapshot: {0}")]
+    NoSpace(String),
     #[error(transparent)]
     Malformed(#[from] Malformed),
     #[error(transparent)]
@@ -72,6 +78,7 @@ impl From<Status> for SendError {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::ResourceExhausted => Self::Busy,
+            Code::OutOfRange => Self::NoSpace(status.message().to_owned()),
             _ => Self::Refused(status.message().to_owned()),
         }
     }
@@ -100,12 +107,23 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Writes the snapshot files, sends them and waits until they are installed. Returns the receiver's term and
-    /// leader. Dropping the future aborts the transfer.
-    pub(crate) async fn run(&self, view: &Arc<SnapshotView>) -> Result<Vote, SendError> {
-        let target = (self.target, self.node);
-        let watch = CopyWatch::new(&self.links, &self.replica, view.store(), target);
-        let copy = Box::pin(async { self.send(&self.export(view, &watch).await?, &watch).await });
+    /// Writes the snapshot files unless they are a kept export, sends them and waits until they are installed. Returns
+    /// the receiver's term and leader. Dropping the future aborts the transfer.
+    pub(crate) async fn run(
+        &self,
+        store: &Arc<SnapshotStore>,
+        content: SnapshotContent,
+    ) -> Result<Vote, SendError> {
+        let watch = CopyWatch::new(&self.links, &self.replica, store, (self.target, self.node));
+        let copy = Box::pin(async {
+            match content {
+                SnapshotContent::View(view) => {
+                    self.send(&self.export(&view, &watch).await?, &watch).await
+                }
+                SnapshotContent::Stored(files) => self.resume(files, &watch).await,
+                SnapshotContent::MetadataOnly => Err(SendError::Busy),
+            }
+        });
         let sent = watch.run(COPY_STALL_TIMEOUT, copy).await;
         if matches!(sent, Err(CopyAborted::Stalled)) {
             self.replica.snapshot_retries.failed(self.node, FailedAt::Export);
@@ -124,14 +142,14 @@ impl SnapshotSender {
         }
         let retries = &self.replica.snapshot_retries;
         let bytes = retries.expected_bytes(view.min_bytes());
-        let checked = Box::pin(self.check(view, bytes)).await;
-        let stage = |error: &SendError| match error {
-            SendError::Refused(reason) if reason == NO_SUCH_REPLICA => {
-                FailedAt::Absent(self.target)
-            }
-            _ => FailedAt::Check,
-        };
-        checked.inspect_err(|error| retries.failed(self.node, stage(error)))?;
+        // The file must not be empty, or a release without probe support would try to install it.
+        let files = vec![FileEntry { id: 0, bytes: bytes.max(1), crc: 0 }];
+        let estimate = Manifest { group: self.replica.group, state: view.state().clone(), files };
+        match Box::pin(self.probe(&estimate)).await {
+            // A busy receiver passes the probe; the snapshot files are offered again later.
+            Ok(_) | Err(SendError::Busy) => {}
+            Err(error) => return Err(error),
+        }
         watch.set_total_bytes(view.min_bytes());
         let exporting = Box::pin(Export::of(view, bytes));
         let exported = self.replica.retain_log_for(self.target, view.last_index(), exporting).await;
@@ -141,15 +159,36 @@ impl SnapshotSender {
         Ok(Arc::new(export))
     }
 
-    /// Sends the snapshot files and waits until they are installed. Returns the receiver's term and leader.
+    /// Sends a new export and waits until it is installed. Returns the receiver's term and leader.
     pub(crate) async fn send(
         &self,
         export: &Arc<Export>,
         watch: &CopyWatch,
     ) -> Result<Vote, SendError> {
+        self.transfer(Attempt::new(self, Arc::clone(export), false), watch).await
+    }
+
+    /// Like [`Self::send`], for a kept export. Skips the files that the receiver holds.
+    pub(crate) async fn resume(
+        &self,
+        files: Arc<StoredSnapshot>,
+        watch: &CopyWatch,
+    ) -> Result<Vote, SendError> {
+        if !self.links.is_up(self.node) {
+            return Err(SendError::Down);
+        }
+        watch.set_total_bytes(files.manifest().bytes());
+        self.transfer(Attempt::new(self, Arc::new(Export::Files(files)), true), watch).await
+    }
+
+    async fn transfer(
+        &self,
+        mut attempt: Attempt<'_>,
+        watch: &CopyWatch,
+    ) -> Result<Vote, SendError> {
         let offers = Box::pin(async {
             loop {
-                match self.offer(export).await {
+                match self.offer_missing_files(&attempt, watch).await {
                     Err(SendError::Busy) => watch.wait_in_queue().await,
                     sent => return sent,
                 }
@@ -159,32 +198,68 @@ impl SnapshotSender {
             tokio::select! {
                 biased;
                 sent = offers => sent,
-                error = export.out_of_space() => Err(error.into()),
+                error = attempt.export.out_of_space() => {
+                    self.replica.snapshot_retries.failed(self.node, FailedAt::Export);
+                    Err(error.into())
+                }
             }
         });
-        let last = export.manifest().last()?;
+        let last = attempt.export.manifest().last()?;
         let sent = self.replica.retain_log_for(self.target, last.index, transfer).await;
+        // A receiver that lacks space may have room for a later state, after deletions.
+        attempt.is_final = matches!(sent, Ok(_) | Err(SendError::NoSpace(_)));
+        sent
+    }
+
+    async fn offer_missing_files(
+        &self,
+        attempt: &Attempt<'_>,
+        watch: &CopyWatch,
+    ) -> Result<Vote, SendError> {
+        let (retries, manifest) = (&self.replica.snapshot_retries, attempt.export.manifest());
+        let mut held = FileSet::new();
+        if attempt.is_retry {
+            held = Box::pin(self.probe(manifest)).await?;
+            let held_bytes = manifest.bytes_of(&held);
+            watch.resume_at(held_bytes);
+            retries.resumed(self.node, held.len());
+            let (group, node, bytes) = (self.replica.group, self.node, manifest.bytes());
+            tracing::debug!(%group, %node, held_bytes, bytes, "resuming a snapshot transfer");
+        }
+        let sent = self.offer(attempt, &held).await;
         match &sent {
-            Ok(_) => self.replica.snapshot_retries.succeeded(self.node),
-            Err(_) => self.replica.snapshot_retries.failed(self.node, FailedAt::Export),
+            Ok(_) => retries.succeeded(self.node),
+            Err(SendError::Busy) => {}
+            Err(_) => retries.failed(self.node, FailedAt::Export),
         }
         sent
     }
 
-    async fn check(&self, view: &SnapshotView, bytes: u64) -> Result<(), SendError> {
-        check_receiver(&self.links, &self.replica, self.node)?;
-        // The file must not be empty, or a release without probe support would try to install it.
-        let files = vec![FileEntry { id: 0, bytes: bytes.max(1), crc: 0 }];
-        let manifest = Manifest { group: self.replica.group, state: view.state().clone(), files };
-        let header = v1::SnapshotHeader { probe: true, ..self.header(&manifest) };
-        let probe = stream::iter([v1::SnapshotPart { part: Some(Part::Header(header)) }]);
-        match tokio::time::timeout(PROBE_TIMEOUT, self.call(probe)).await {
-            // A busy receiver passes the probe; the snapshot files are offered again later.
-            Ok(Ok(_) | Err(SendError::Busy)) => Ok(()),
-            Ok(Err(SendError::Refused(reason))) if reason == LEGACY_PROBE_ACCEPTED => Ok(()),
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(SendError::ProbeTimeout),
-        }
+    /// Asks whether the receiver would accept this snapshot. Returns the files that it does not need.
+    async fn probe(&self, manifest: &Manifest) -> Result<FileSet, SendError> {
+        let asking = async {
+            check_receiver(&self.links, &self.replica, self.node)?;
+            let header = v1::SnapshotHeader { probe: true, ..self.header(manifest) };
+            let probe = stream::iter([v1::SnapshotPart { part: Some(Part::Header(header)) }]);
+            let replied = tokio::time::timeout(PROBE_TIMEOUT, self.call(probe)).await;
+            replied.map_err(|_| SendError::ProbeTimeout)?
+        };
+        let error = match asking.await {
+            Ok(reply) => return Ok(reply.held_files.into_iter().collect()),
+            Err(error) => error,
+        };
+        let stage = match &error {
+            SendError::Busy => return Err(error),
+            SendError::Refused(reason) if reason == LEGACY_PROBE_ACCEPTED => {
+                return Ok(FileSet::new());
+            }
+            SendError::Refused(reason) if reason == NO_SUCH_REPLICA => {
+                FailedAt::Absent(self.target)
+            }
+            _ => FailedAt::Check,
+        };
+        self.replica.snapshot_retries.failed(self.node, stage);
+        Err(error)
     }
 
     async fn call(
@@ -203,16 +278,10 @@ impl SnapshotSender {
         }
     }
 
-    async fn offer(&self, export: &Arc<Export>) -> Result<Vote, SendError> {
-        let parts = Parts {
-            replica: Arc::clone(&self.replica),
-            header: Some(self.header(export.manifest())),
-            export: Arc::clone(export),
-            file: 0,
-            reader: None,
-            piece: Bytes::new(),
-            period: export.begin_throttle(),
-        };
+    async fn offer(&self, attempt: &Attempt<'_>, skipped: &FileSet) -> Result<Vote, SendError> {
+        let skipped_files = skipped.iter().copied().collect();
+        let header = v1::SnapshotHeader { skipped_files, ..self.header(attempt.export.manifest()) };
+        let parts = attempt.parts(header, skipped);
         let reply = self.call(Box::pin(stream::unfold(parts, Parts::next))).await?;
         let vote = vote_from_wire(reply.vote)?;
         if vote == self.vote {
@@ -238,6 +307,7 @@ impl SnapshotSender {
             about: Some(self.links.ping()),
             probe: false,
             keep_reserve: self.keep_reserve,
+            skipped_files: Vec::new(),
         }
     }
 
@@ -245,76 +315,5 @@ impl SnapshotSender {
         while self.links.is_up(self.node) {
             tokio::time::sleep(LINK_CHECK_INTERVAL).await;
         }
-    }
-}
-
-/// Produces the parts of one transfer on demand.
-struct Parts {
-    replica: Arc<ReplicaState>,
-    /// The first message of the transfer; `None` once sent.
-    header: Option<v1::SnapshotHeader>,
-    export: Arc<Export>,
-    /// The index of the current file in the manifest.
-    file: usize,
-    reader: Option<ExportReader>,
-    /// Data read but not sent yet.
-    piece: Bytes,
-    period: ThrottlePeriod,
-}
-
-impl Parts {
-    /// The next part, or `None` at the end or on failure. The receiver detects a failure by the missing data.
-    async fn next(mut self) -> Option<(v1::SnapshotPart, Self)> {
-        let part = self.read().await?;
-        let may_send = self.replica.may_send();
-        may_send.then_some((v1::SnapshotPart { part: Some(part) }, self))
-    }
-
-    async fn read(&mut self) -> Option<Part> {
-        if let Some(header) = self.header.take() {
-            return Some(Part::Header(header));
-        }
-        while self.piece.is_empty() {
-            let entry = *self.export.manifest().files.get(self.file)?;
-            let (export, reader) = (Arc::clone(&self.export), self.reader.take());
-            let read = move || -> io::Result<(ExportReader, Bytes)> {
-                let mut reader = match reader {
-                    Some(reader) => reader,
-                    None => export.read(entry)?,
-                };
-                let piece = reader.chunk()?;
-                Ok((reader, piece))
-            };
-            match self.export.store().run(read).await {
-                Ok((_, piece)) if piece.is_empty() => self.file += 1,
-                Ok((reader, piece)) => {
-                    self.reader = Some(reader);
-                    self.piece = self.maybe_corrupt(piece);
-                }
-                Err(error) => {
-                    tracing::warn!(group = %self.replica.group, %error, "cannot read snapshot file");
-                    return None;
-                }
-            }
-        }
-        let data = self.piece.split_to(self.piece.len().min(PEER_PIECE_BYTES));
-        let store = self.export.store();
-        store.throttle.pass(data.len() as u64, self.period).await;
-        store.activity.copied(self.replica.group, data.len() as u64);
-        self.replica.meter.state_sent(data.len());
-        let data = v1::SnapshotData { file: u32::try_from(self.file).ok()?, data };
-        Some(Part::Data(data))
-    }
-
-    /// Returns `piece` unchanged, unless a test has requested a bit flip.
-    fn maybe_corrupt(&self, piece: Bytes) -> Bytes {
-        if !self.export.store().take_corruption_request() {
-            return piece;
-        }
-        let mut wrong = BytesMut::from(&piece[..]);
-        if let Some(last) = wrong.last_mut() {
-            *last ^= 1;
-        }
-        wrong.freeze()
     }
 }

@@ -151,6 +151,7 @@ fn header(cluster: &TestCluster) -> v1::SnapshotHeader {
         about: Some(sender.links.ping()),
         probe: false,
         keep_reserve: false,
+        skipped_files: Vec::new(),
     }
 }
 

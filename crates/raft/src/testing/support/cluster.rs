@@ -250,6 +250,12 @@ impl TestCluster {
         self.world.cut_one_way(host_of(from), host_of(to), Cut::Hold);
     }
 
+    /// Breaks all connections between two nodes, which can reconnect at once.
+    pub(crate) fn reset_connections(&self, a: u32, b: u32) {
+        self.world.cut(host_of(a), host_of(b), Cut::Reset);
+        self.heal(a, b);
+    }
+
     pub(crate) fn heal(&self, a: u32, b: u32) {
         self.world.heal(host_of(a), host_of(b));
     }

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 use super::{BUDGET, MAX_LOG_BYTES, log_bytes, with_budgets};
 use crate::membership::Change;
 use crate::replica::disk_space::DiskSpace;
+use crate::snapshot::kept::KEEP_PERIOD;
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows, replica_of};
 use crate::weaken::Weakened;
@@ -99,7 +100,7 @@ async fn dead_receiver_releases_the_log() {
     cluster.partition(leader, away);
     drop(held);
     cluster.stop(away, Crash::Kill).await;
-    pass(ms(45_000)).await;
+    pass(KEEP_PERIOD + ms(45_000)).await;
     assert!(log_bytes(&cluster, leader) > MAX_LOG_BYTES);
     until("the log is released", || log_bytes(&cluster, leader) <= MAX_LOG_BYTES).await;
 }

@@ -92,7 +92,9 @@ async fn failed_snapshot_transfers_are_retried_with_backoff() {
         store.corrupt_next_part();
         pass(ms(50)).await;
     }
-    assert!((2..=6).contains(&store.started()), "{} exports", store.started());
+    let transfers = cluster.host(3).stores.snapshots.started();
+    assert!((2..=6).contains(&transfers), "{transfers} transfers");
+    assert_eq!(store.started(), 1, "the export is kept");
     until_node_3_catches_up(&cluster, leader).await;
 }
 
