@@ -31,7 +31,7 @@
 //! | the new replica's node is down | roll back after [`MOVE_TIMEOUT_MS`]; cancel if the replica already votes |
 //! | no leader, or no settled membership | roll back after [`MOVE_TIMEOUT_MS`]; cancel if there is no new replica |
 //! | the majority needs a replica that is to be replaced on its node | cancel after [`MOVE_TIMEOUT_MS`] |
-//! | a command keeps failing | roll back after [`MOVE_TIMEOUT_MS`]; RETIRE completes instead |
+//! | a command keeps failing without progress | roll back after [`MOVE_TIMEOUT_MS`]; RETIRE completes instead |
 //! | the learner makes no progress | roll back after [`STALL_TIMEOUT_MS`]; a copy in progress is awaited |
 //! | its node reports the learner as out of service | roll back at once |
 //! | a copy or a digest comparison stalls | the group's leader fails the command; progress has no time limit |

@@ -470,7 +470,11 @@ impl ObservedState {
             Response::Failed | Response::WorseLinks => true,
         };
         run.has_worse_links = response == Response::WorseLinks;
-        let since_ms = run.failing_since_ms.unwrap_or(now_ms);
+        let mut since_ms = run.failing_since_ms.unwrap_or(now_ms);
+        if key.kind == CommandKind::Seed {
+            // A copy continues where it broke, so two breaks with progress in between are not one long failure.
+            since_ms = since_ms.max(self.copies.advanced_ms(key.group, key.about));
+        }
         run.failing_since_ms = fails.then_some(since_ms);
         run.response = Some((now_ms, response));
     }

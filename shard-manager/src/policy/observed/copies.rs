@@ -1,13 +1,15 @@
 //! Tracks when the snapshot transfers and digest comparisons that group leaders report last made progress. Pure.
 //!
-//! A copy that keeps failing and starting over is always busy, but gets nowhere. Only the first [`MAX_ATTEMPTS`] of a
-//! group leader's term therefore count as progress.
+//! A copy that keeps failing and starting over is always busy, but gets nowhere. Only [`MAX_ATTEMPTS`] therefore count
+//! as progress, unless the copy gets further than ever before, or the group has a new leader.
 
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
 
 const MAX_ATTEMPTS: u32 = 8;
+/// A copy's reach is measured in this many steps, which bounds how often its attempts are forgiven.
+const REACH_STEPS: u64 = 50;
 /// A copy is forgotten after this long without progress, which exceeds every timeout of a move.
 const COPY_TTL_MS: u64 = 3_600_000;
 
@@ -17,6 +19,8 @@ struct CopyObservation {
     term: u64,
     attempt: u64,
     attempts: u32,
+    /// The largest share of the copy that any attempt has reached.
+    reach: u64,
     advanced_ms: u64,
 }
 
@@ -33,9 +37,10 @@ impl Copies {
         for copy in &report.copies {
             let (term, attempt) = (report.term, copy.attempt);
             let advanced_ms = now_ms.saturating_sub(copy.idle_ms);
-            let first = CopyObservation { term, attempt, attempts: 1, advanced_ms };
+            let reach = copy.bytes_done.saturating_mul(REACH_STEPS) / copy.bytes_total.max(1);
+            let first = CopyObservation { term, attempt, attempts: 1, reach, advanced_ms };
             let known = self.0.entry((report.group, copy.replica)).or_insert(first);
-            if term > known.term {
+            if term > known.term || (term == known.term && reach > known.reach) {
                 *known = first;
             } else if attempt > known.attempt {
                 (known.attempt, known.attempts) = (attempt, known.attempts + 1);

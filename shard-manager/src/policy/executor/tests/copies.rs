@@ -42,6 +42,25 @@ fn learner_that_receives_a_long_snapshot_has_not_stalled_unless_it_keeps_startin
 }
 
 #[test]
+fn copy_that_keeps_breaking_is_rolled_back_only_once_it_gets_no_further() {
+    let (mut world, group, id, to) = stopped_in(MoveState::Seed, 2);
+    world.rejections.insert((world.leader_node(group).unwrap(), CommandKind::Seed));
+    let bytes_total = 20 * MINUTE_MS;
+    for attempt in (0..bytes_total).step_by(20_000) {
+        let (bytes_done, copy) = (attempt, busy(to.replica));
+        world.copies = vec![v1::CopyProgress { attempt, bytes_done, bytes_total, ..copy }];
+        world.tick(20_000 - 250);
+        turn(&mut world);
+        assert_eq!(move_of(&world, id).state(), MoveState::Seed, "after {attempt} ms");
+    }
+    copy_for(&mut world, 6, |elapsed_ms| {
+        let (attempt, bytes_done) = (bytes_total + elapsed_ms, bytes_total / 2);
+        v1::CopyProgress { attempt, bytes_done, bytes_total, ..busy(to.replica) }
+    });
+    assert_ne!(move_of(&world, id).state(), MoveState::Seed);
+}
+
+#[test]
 fn progress_of_a_copy_is_stored_as_a_share_of_the_live_bytes() {
     let (mut world, _, id, to) = stopped_in(MoveState::Seed, 2);
     world.state.moves[0].bytes = 1_000;
