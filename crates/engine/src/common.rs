@@ -13,7 +13,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::{Batch, Change, EngineError};
+use crate::{Batch, Change, EngineError, Row, View};
 
 /// fjall stores key lengths in 16 bits.
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
@@ -158,6 +158,36 @@ fn panic_text(payload: &(dyn Any + Send)) -> &str {
         text
     } else {
         "no panic message"
+    }
+}
+
+/// The maximum number of rows per page: bounds memory for large values and amortizes reads of small ones.
+const PAGE_ROWS: usize = 32;
+/// The row limit of the first page. The sizes of those rows determine the limit of the next one.
+const FIRST_PAGE_ROWS: usize = 4;
+
+/// Implements [`View::chunk`] for a view that can limit a read only by its number of rows.
+pub(crate) fn chunk_by_pages(
+    view: &(impl View + ?Sized),
+    mut range: Range<Bytes>,
+    bytes: usize,
+) -> Result<(Vec<Row>, bool), EngineError> {
+    let mut chunk = Vec::new();
+    let mut chunk_bytes = 0;
+    let mut limit = FIRST_PAGE_ROWS;
+    loop {
+        let page = view.rows(range.clone(), limit)?;
+        let is_exhausted = page.len() < limit;
+        let longest = page.iter().map(|(_, value)| value.len()).fold(1, usize::max);
+        limit = (bytes / longest).clamp(1, PAGE_ROWS);
+        if let Some((last, _)) = page.last() {
+            range.start = crate::key::after(last);
+        }
+        chunk_bytes += page.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        chunk.extend(page);
+        if is_exhausted || chunk_bytes >= bytes {
+            return Ok((chunk, is_exhausted));
+        }
     }
 }
 

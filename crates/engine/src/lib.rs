@@ -81,6 +81,12 @@ pub trait View: Send + Sync + Debug {
     /// Returns up to `limit` rows of `range`, clamped to the view's range, in key order. Fewer than `limit` rows means
     /// that the range is exhausted. To continue, start at the last key with a zero byte appended.
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError>;
+
+    /// Like [`Self::rows`], but ends soon after the keys and values reach `bytes`. Also returns whether the range is
+    /// exhausted; otherwise there is at least one row.
+    fn chunk(&self, range: Range<Bytes>, bytes: usize) -> Result<(Vec<Row>, bool), EngineError> {
+        common::chunk_by_pages(self, range, bytes)
+    }
 }
 
 /// An iterator over the rows of a range.

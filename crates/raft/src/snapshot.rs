@@ -70,11 +70,6 @@ use crate::machine::Machine;
 use crate::types::TypeConfig;
 use crate::types::group_state::GroupState;
 
-/// The maximum number of rows per read from a view: bounds memory for large values and amortizes reads of small ones.
-const PAGE_ROWS: usize = 32;
-/// The row limit of the first read from a view. The sizes of those rows determine the limit of the next read.
-const FIRST_PAGE_ROWS: usize = 4;
-
 /// The data of a snapshot, as passed through openraft.
 #[derive(Clone)]
 pub(crate) enum SnapshotContent {
@@ -403,23 +398,15 @@ pub(crate) fn read_rows(
     mut range: Range<Bytes>,
     out: &mut BytesMut,
 ) -> io::Result<Option<Range<Bytes>>> {
-    let mut page = FIRST_PAGE_ROWS;
-    loop {
-        let rows = view.rows(range.clone(), page).map_err(io::Error::other)?;
-        let is_last = rows.len() < page;
-        let longest = rows.iter().map(|(_, value)| value.len()).fold(1, usize::max);
-        page = (CHUNK_BYTES / longest).clamp(1, PAGE_ROWS);
-        if let Some((key, _)) = rows.last() {
-            range.start = key::after(key);
-        }
-        for row in rows {
-            let (name, value) = machine.export(file, row).map_err(io::Error::other)?;
-            put_row(out, &name, &value)?;
-        }
-        if is_last || out.len() >= CHUNK_BYTES {
-            return Ok((!is_last).then_some(range));
-        }
+    let (rows, is_exhausted) = view.chunk(range.clone(), CHUNK_BYTES).map_err(io::Error::other)?;
+    if let Some((key, _)) = rows.last() {
+        range.start = key::after(key);
     }
+    for row in rows {
+        let (name, value) = machine.export(file, row).map_err(io::Error::other)?;
+        put_row(out, &name, &value)?;
+    }
+    Ok((!is_exhausted).then_some(range))
 }
 
 /// Builds a metadata-only snapshot of the state at the builder's creation.

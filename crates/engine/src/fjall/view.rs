@@ -13,7 +13,7 @@ use annulus_runtime::blocking::in_place;
 use bytes::Bytes;
 use lsm_tree::{AbstractTree as _, InternalValue, Memtable, SeqNo, Table, Tree};
 
-use super::buffer::merged;
+use super::buffer::{merge, merged};
 use super::export::{ExportTables, overlapping};
 use super::read_failed;
 use super::writer::Shared;
@@ -114,6 +114,27 @@ impl View for FjallView {
         let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
         merged(self.stored(&range), changes, limit)
     }
+
+    /// Uses one scan, because each scan starts with a seek in every run.
+    fn chunk(&self, range: Range<Bytes>, bytes: usize) -> Result<(Vec<Row>, bool), EngineError> {
+        let range = intersect(range, &self.range);
+        let mut chunk = Vec::new();
+        if range.is_empty() {
+            return Ok((chunk, true));
+        }
+        let changes = self.changes.range::<Bytes, _>(range.clone());
+        let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
+        let mut chunk_bytes = 0;
+        for row in merge(self.stored(&range), changes, false) {
+            let (key, value) = row?;
+            chunk_bytes += key.len() + value.len();
+            chunk.push((key, value));
+            if chunk_bytes >= bytes {
+                return Ok((chunk, false));
+            }
+        }
+        Ok((chunk, true))
+    }
 }
 
 #[cfg(test)]
@@ -188,7 +209,10 @@ mod tests {
             for (start, end) in [(vec![], 35), (vec![9], 10), (vec![12], 30)] {
                 let range = Bytes::from(start)..Bytes::from(vec![end]);
                 let rows = model.range(range.clone()).map(|(key, it)| (key.clone(), it.clone()));
-                assert_eq!(view.rows(range, 100).unwrap(), rows.collect::<Vec<_>>());
+                let rows: Vec<Row> = rows.collect();
+                assert_eq!(view.rows(range.clone(), 100).unwrap(), rows);
+                let first_three = rows[..rows.len().min(3)].to_vec();
+                assert_eq!(view.chunk(range, 7_000).unwrap(), (first_three, rows.len() < 3));
             }
             assert!(matches!(view.pinned, Pinned::Version(_)) || cache.size() <= cached);
         }

@@ -35,7 +35,7 @@ use std::time::Duration;
 use annulus_engine::{Engine, View};
 use annulus_proto::v1;
 use annulus_wal::{EntryId, StreamId};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
@@ -291,7 +291,7 @@ impl DigestWorker {
 fn hash_of(machine: &dyn Machine, part: Part, on_chunk: &mut dyn FnMut()) -> io::Result<u128> {
     let Part { id, views } = part;
     let (views, buffer) = (views.into(), BytesMut::new());
-    let mut rows = Rows { machine, on_chunk, file: id, views, rest: None, buffer };
+    let mut rows = Rows { machine, on_chunk, file: id, views, rest: None, buffer, at: 0 };
     murmur3::murmur3_x64_128(&mut rows, 0)
 }
 
@@ -305,11 +305,31 @@ struct Rows<'a> {
     /// The remainder of the range being read.
     rest: Option<(Range<Bytes>, Arc<dyn View>)>,
     buffer: BytesMut,
+    /// How much of `buffer` has been read.
+    at: usize,
 }
 
 impl Read for Rows<'_> {
+    /// The hash asks for one block of 16 bytes at a time, so that case must compile to a plain move.
+    #[inline]
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.buffer.is_empty() {
+        if let Some(block) = self.buffer[self.at..].first_chunk::<16>()
+            && let Some(out) = out.first_chunk_mut()
+        {
+            *out = *block;
+            self.at += block.len();
+            return Ok(block.len());
+        }
+        self.read_at_end_of_chunk(out)
+    }
+}
+
+impl Rows<'_> {
+    #[cold]
+    fn read_at_end_of_chunk(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.at == self.buffer.len() {
+            self.buffer.clear();
+            self.at = 0;
             let Some((range, view)) = self.rest.take().or_else(|| self.views.pop_front()) else {
                 return Ok(0);
             };
@@ -317,8 +337,8 @@ impl Read for Rows<'_> {
             self.rest = rest.map(|range| (range, view));
             (self.on_chunk)();
         }
-        let bytes = self.buffer.len().min(out.len());
-        self.buffer.copy_to_slice(&mut out[..bytes]);
+        let bytes = (&self.buffer[self.at..]).read(out)?;
+        self.at += bytes;
         Ok(bytes)
     }
 }

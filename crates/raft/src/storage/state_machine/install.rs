@@ -25,10 +25,13 @@ impl StateMachine {
         if manifest.state.is_upgraded() && !self.state.is_upgraded() {
             self.log.upgrade_version().await?;
         }
-        retained::sync(&stored).await?;
         let (import, dir) = (Arc::clone(&self.machine).import(), stored.snapshot_dir().path());
         let period = self.store.throttle.begin();
-        let staged = stage(&self.store, &self.engine, dir, manifest, import, period).await?;
+        // Staged rows are invisible, so the files must be durable only by the time they are retained.
+        let staging = stage(&self.store, &self.engine, dir, manifest, import, period);
+        let (synced, staged) = tokio::join!(biased; retained::sync(&stored), staging);
+        synced?;
+        let staged = staged?;
         let (group, replica) = (self.replica.group, self.replica.me);
         {
             let mut retained_index = self.replica.checkpoints.retained_index.lock().await;
