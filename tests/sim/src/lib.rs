@@ -60,12 +60,14 @@
 //!    `requests`, `scans`, `backups`, `coordination`, `usage` and `skew`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
-//! 6. `directed` and `merge_cases`: runs that follow a script instead of a seed.
+//! 6. `directed`, `merge_cases` and `copy_tests`: runs that follow a script instead of a seed.
 
 mod backups;
 pub mod cli;
 mod clients;
 mod coordination;
+#[cfg(test)]
+mod copy_tests;
 mod corruption;
 mod directed;
 mod engine;
