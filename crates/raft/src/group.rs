@@ -177,6 +177,12 @@ impl Group {
         if shortage.applied_index == applied_index { shortage.missing_bytes } else { 0 }
     }
 
+    pub(crate) fn set_missing_snapshot_bytes(&self, missing_bytes: u64) {
+        let mut shortage = self.replica.disk_limits.snapshot_shortage.lock();
+        shortage.missing_bytes = missing_bytes;
+        shortage.applied_index = self.replica.progress.applied().id.index;
+    }
+
     /// Whether this replica refuses entries and leadership, because its disk is full (N4).
     #[must_use]
     pub fn has_full_disk(&self) -> bool {

@@ -22,8 +22,8 @@ use std::sync::{Arc, Weak};
 use annulus_engine::key::{self, PREFIX_BYTES, Prefix};
 use annulus_engine::{Batch, EngineError, Row};
 use annulus_raft::{FileSpec, Import};
-use annulus_types::{GroupId, ShardId};
 use annulus_types::disk::SNAPSHOT_ROW_OVERHEAD_BYTES;
+use annulus_types::{GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::records::{self, HEAD, WRITER};

@@ -29,6 +29,7 @@ use std::time::Duration;
 use annulus_peers::Links;
 use annulus_runtime::disk::Space;
 use annulus_runtime::{Clock, Tasks};
+use annulus_types::DiskReserve;
 use annulus_wal::StreamId;
 
 use crate::group::Group;
@@ -137,8 +138,7 @@ impl LogPurger {
             let stats = wal.stats();
             let affordable = space.free.saturating_add(stats.bytes_on_disk) / 2;
             let floor = self.disk_limits.tight_log_budget().min(affordable);
-            let reserve =
-                annulus_types::DiskReserve::reported(self.stores.snapshots.reserve_bytes());
+            let reserve = DiskReserve::reported(self.stores.snapshots.reserve_bytes());
             let retention =
                 Retention::new(budget, max_entries, &stats, space, reserve).with_floor(floor);
             for group in groups {

@@ -159,7 +159,12 @@ impl SnapshotReceiver {
         };
         let needed = needed - reused_bytes;
         let reused = (reused_bytes > 0).then_some(&manifest);
-        let free = check_free(&self.snapshots, needed, reused).await?;
+        let checked = check_free(&self.snapshots, needed, reused).await;
+        group.set_missing_snapshot_bytes(match &checked {
+            Err(ReceiveError::NoSpace { needed, free }) => needed - free,
+            _ => 0,
+        });
+        let free = checked?;
         if is_probe {
             return Ok(probe_reply(held));
         }

@@ -106,6 +106,22 @@ async fn dead_receiver_releases_the_log() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn voter_reports_the_space_that_its_snapshot_lacks_until_it_catches_up() {
+    let (mut cluster, leader) = Box::pin(with_budgets(147, BUDGET, Weakened::default())).await;
+    let away = leader % 3 + 1;
+    cluster.stop(away, Crash::Kill).await;
+    write(&cluster, leader, 3).await;
+    until("the log is purged", || log_bytes(&cluster, leader) <= MAX_LOG_BYTES).await;
+    cluster.disk(away).set_space(BUDGET, 1 << 30);
+    cluster.restart(away, Rows::Kept).await.expect("the log is intact");
+    let missing_bytes = || cluster.group(away).missing_snapshot_bytes();
+    until("the snapshot is refused", || missing_bytes() > 0).await;
+    cluster.disk(away).set_space(1 << 30, 1 << 30);
+    catches_up(&cluster, leader, away).await;
+    assert_eq!(missing_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn follower_with_little_space_appends_no_faster_than_it_applies() {
     let (cluster, leader) = Box::pin(with_budgets(145, BUDGET, Weakened::default())).await;
     let slow = leader % 3 + 1;
