@@ -430,6 +430,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.state.applied.is_none() {
             return Ok(None);
         }
+        if let Some(kept) = self.replica.kept_export() {
+            let meta = kept.files.manifest().meta();
+            return Ok(Some(Snapshot { meta, snapshot: SnapshotContent::Stored(kept.files) }));
+        }
         Ok(Some(Snapshot { meta: self.described(), snapshot: self.content()? }))
     }
 }
