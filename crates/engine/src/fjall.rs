@@ -472,6 +472,7 @@ impl Engine for FjallEngine {
             from = key::after(last);
             self.shared.merge(changes)?;
             drop(tree);
+            self.wait_for_credit();
             // Stay far below the backlog at which apply pauses.
             self.wait_for_backlog(self.shared.generation_bytes);
             pause();
@@ -508,8 +509,11 @@ impl Engine for FjallEngine {
         self.shared.throttle.write_credit()
     }
 
-    fn wait_for_backlog(&self, max_bytes: usize) {
+    fn wait_for_credit(&self) {
         self.shared.wait_for_credit();
+    }
+
+    fn wait_for_backlog(&self, max_bytes: usize) {
         loop {
             let written = self.shared.control.last_written();
             // A failed engine reports its error to the next batch.

@@ -280,7 +280,10 @@ pub trait Engine: Send + Sync + Debug {
         WriteCredit::UNLIMITED
     }
 
-    /// Waits for [`WriteCredit`], and then until the backlog is within the given limit or the engine has failed.
+    /// Blocks until [`WriteCredit`] covers the writes so far, or for [`MAX_CREDIT_WAIT`].
+    fn wait_for_credit(&self) {}
+
+    /// Blocks until the backlog is within the given limit or the engine has failed.
     fn wait_for_backlog(&self, _max_bytes: usize) {}
 
     /// Registers a callback for a permanent failure, which may occur while no call is in progress.

@@ -259,10 +259,10 @@ impl SealEntry {
     }
 }
 
-/// Whether an encoded entry is of the kind [`Decoded::Operations`].
-pub(crate) fn has_operations(bytes: &[u8]) -> bool {
+/// Whether an encoded entry gives shards to a new group.
+pub(crate) fn is_split_or_seal(bytes: &[u8]) -> bool {
     let first = bytes.first_chunk().copied().map(u16::from_be_bytes);
-    matches!(first.map(parse_kind), Some(Ok((OPERATIONS, _))))
+    matches!(first.map(parse_kind), Some(Ok((SPLIT | SEAL, _))))
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -51,6 +51,7 @@ impl FileImport {
         if syncs && piece.len() >= MIN_SYNCED_BYTES {
             self.engine.make_durable().map_err(io::Error::other)?;
         }
+        self.engine.wait_for_credit();
         self.engine.wait_for_backlog(MAX_BACKLOG_BYTES);
         if self.file.is_finished() {
             self.rows.finish().map_err(invalid)?;

@@ -25,7 +25,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::entry::has_operations;
+use crate::entry::is_split_or_seal;
 use crate::replica::ReplicaState;
 use crate::types::{
     Command, Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote, entry_from_log,
@@ -322,8 +322,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 self.memberships.lock().insert(entry.log_id.index, membership.clone());
                 changed = true;
             }
-            // Elections, moves, splits and digests wait until their entry is applied.
-            if !matches!(&entry.payload, Payload::Normal(command) if has_operations(&command.0)) {
+            // The new group has no quorum until the followers have applied this entry.
+            if matches!(&entry.payload, Payload::Normal(command) if is_split_or_seal(&command.0)) {
                 self.replica.progress.hurry_through(entry.log_id.index);
             }
             records.push(entry_to_log(&entry));

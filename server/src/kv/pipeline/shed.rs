@@ -28,7 +28,9 @@ impl Shed {
 
     pub(super) fn add(&mut self, error: &Error, ids: impl IntoIterator<Item = u64>) {
         let is_alike = |known: &Error| {
-            known.limit() == error.limit() && known.may_have_applied == error.may_have_applied
+            known.limit() == error.limit()
+                && known.is_backlog() == error.is_backlog()
+                && known.may_have_applied == error.may_have_applied
         };
         let index = self.runs.iter().position(|(known, _)| is_alike(known)).unwrap_or_else(|| {
             self.runs.push_back((error.clone(), Vec::new()));
@@ -53,6 +55,29 @@ impl Shed {
         self.count -= count;
         if !calls.is_empty() {
             self.runs.push_back((error, calls));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::{COMPACTION, REQUEST_MEMORY};
+
+    use super::*;
+
+    #[test]
+    fn refusals_keep_limits_that_have_no_variant_apart() {
+        let mut shed = Shed::default();
+        shed.add(&Error::overloaded_at(REQUEST_MEMORY, 20), [1]);
+        shed.add(&Error::overloaded_at(COMPACTION, 20), [2]);
+        for limit in [REQUEST_MEMORY, COMPACTION] {
+            let mut answers = Vec::new();
+            shed.answer(&mut answers);
+            let [v1::PipelineAnswer { answer: Some(Answer::Error(detail)), .. }] = &answers[..]
+            else {
+                panic!("expected one refusal for {limit}: {answers:?}");
+            };
+            assert_eq!(detail.limit, limit);
         }
     }
 }

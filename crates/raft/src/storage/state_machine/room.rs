@@ -31,7 +31,7 @@ impl StateMachine {
         let written_bytes = self.engine.write_credit().written_bytes;
         let deadline = Instant::now() + MAX_CREDIT_WAIT;
         while self.engine.write_credit().allowed_bytes < written_bytes
-            && !replica.progress.is_urgent(index)
+            && !self.is_urgent(index)
             && Instant::now() < deadline
         {
             let since_us = replica.clock.monotonic_us();
@@ -41,6 +41,13 @@ impl StateMachine {
                 () = sleep(CREDIT_POLL_INTERVAL) => self.record_wait(since_us),
             }
         }
+    }
+
+    /// A new leader serves nothing until it has applied its backlog (R1).
+    fn is_urgent(&self, index: u64) -> bool {
+        let lease = self.replica.lease.view();
+        let is_new_leader = lease.leading.is_some() && !lease.own_entry_applied;
+        is_new_leader || self.replica.progress.is_urgent(index)
     }
 
     /// Waits, without a timeout, until the engine's write buffer has room.
