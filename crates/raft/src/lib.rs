@@ -73,7 +73,6 @@ pub use proposal::{Answer, Outbox, Proposal, ProposalResult, Proposed};
 pub use replica::digest::Digest;
 pub use replica::disk_space::DiskSpace;
 pub use snapshot::pacer::{CpuUse, Pacer};
-pub use snapshot::store::{COMPACTION_BYTES, space_for_copies};
 pub use transport::server::FrameStream;
 
 /// The identity of a log entry (L1).

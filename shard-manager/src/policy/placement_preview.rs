@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
-use annulus_raft::space_for_copies;
 use annulus_types::Error;
+use annulus_types::disk::space_for_copies;
 
 use crate::policy::balancing::settle;
 use crate::policy::outlook::{Observations, measured_balance, node_sizes};

@@ -23,8 +23,7 @@ use std::time::Duration;
 
 use annulus_runtime::disk::Space;
 use annulus_runtime::{Blocking, Disk};
-pub(crate) use annulus_types::disk::JOURNAL_BYTES;
-pub use annulus_types::disk::{COMPACTION_BYTES, space_for_copies};
+use annulus_types::disk::space_for_copies;
 use annulus_types::{DiskReserve, GroupId, NodeId};
 use annulus_wal::StreamId;
 use parking_lot::Mutex;

@@ -31,6 +31,7 @@ use annulus_peers::{BootCheckError, BootReport, Links, Malformed, frames};
 use annulus_proto::v1;
 use annulus_proto::v1::snapshot_part::Part;
 use annulus_runtime::Tasks;
+use annulus_types::disk::{JOURNAL_BYTES, space_for_copies};
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use openraft::RaftState;
 use openraft::storage::Snapshot;
@@ -42,7 +43,7 @@ use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::Manifest;
 use crate::snapshot::partial::FileSet;
-use crate::snapshot::store::{JOURNAL_BYTES, SnapshotStore, space_for_copies};
+use crate::snapshot::store::SnapshotStore;
 use crate::types::{LogId, TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::{Weaken, Weakened};
 

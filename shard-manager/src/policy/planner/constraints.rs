@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_raft::{COMPACTION_BYTES, space_for_copies};
+use annulus_types::disk::{COMPACTION_BYTES, space_for_copies};
 use annulus_types::{GroupId, NodeId};
 
 use super::model::{Priority, Step, StepKind};
