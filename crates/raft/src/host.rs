@@ -514,8 +514,8 @@ impl Host {
         Arc::clone(&self.peer_server).serve_plain_link(stream).await;
     }
 
-    /// Receives and installs a snapshot. Dropping the future discards the received files, unless the installation has
-    /// already started.
+    /// Receives and installs a snapshot. If the future is dropped, the complete files stay for a retry, and an
+    /// installation that has started goes on.
     ///
     /// # Errors
     /// If the snapshot is rejected; nothing has changed then. `RESOURCE_EXHAUSTED` asks the sender to offer the same

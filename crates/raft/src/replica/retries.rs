@@ -78,6 +78,18 @@ impl SnapshotRetries {
         }
     }
 
+    /// Forgets the files of an earlier export.
+    pub(crate) fn started_over(&self, node: NodeId) {
+        if let Some(retry) = self.retries.lock().get_mut(&(node, None)) {
+            retry.held_files = 0;
+        }
+    }
+
+    /// Whether so many transfers have gained no file that the backoff is at its maximum.
+    pub(crate) fn is_exhausted(&self, node: NodeId) -> bool {
+        self.retries.lock().get(&(node, None)).is_some_and(|retry| retry.delay >= MAX_EXPORT_DELAY)
+    }
+
     pub(crate) fn succeeded(&self, node: NodeId) {
         self.retries.lock().retain(|(to, _), _| *to != node);
     }
@@ -111,6 +123,20 @@ mod tests {
             let expected = Instant::now() + factor * MIN_DELAY;
             assert_eq!(retries.delayed_until(node, ReplicaId(1)), Some(expected), "{held_files}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_file_of_a_new_export_ends_an_exhausted_backoff() {
+        let (retries, node) = (SnapshotRetries::default(), NodeId(3));
+        retries.resumed(node, 35);
+        for _ in 0..9 {
+            assert!(!retries.is_exhausted(node));
+            retries.failed(node, FailedAt::Export);
+        }
+        retries.started_over(node);
+        assert!(retries.is_exhausted(node), "a new export is no progress");
+        retries.resumed(node, 1);
+        assert!(!retries.is_exhausted(node));
     }
 
     #[tokio::test(start_paused = true)]

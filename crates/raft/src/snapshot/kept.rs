@@ -7,7 +7,8 @@
 //!
 //! - An export is used only in the term in which it was kept, and only while the log continues from it.
 //! - It is not used after a split or a seal, because it has shards that the group has given away.
-//! - It expires [`KEEP_PERIOD`] after its first failure, or after the last attempt that sent data.
+//! - It expires [`KEEP_PERIOD`] after its first failure, or after the last attempt that sent data. Retries that gain no
+//!   file end it too, once their backoff is at its maximum.
 //! - Only files are kept. A streamed snapshot must release its engine views (E2), so it starts over.
 //!
 //! # Failure
@@ -105,6 +106,11 @@ impl ExportSlot {
 }
 
 impl ReplicaState {
+    /// Whether a broken transfer to `node` can continue.
+    pub(crate) fn has_export_for(&self, node: NodeId) -> bool {
+        self.kept_export().is_some_and(|kept| kept.target.1 == node)
+    }
+
     /// The export that this leader's next snapshot must use, if any. An export that has become useless is deleted.
     pub(crate) fn kept_export(&self) -> Option<KeptExport> {
         let kept = self.export_slot.0.lock().kept.clone()?;

@@ -515,7 +515,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         }
         let store = &self.factory.snapshots;
         let is_retry = matches!(snapshot.snapshot, SnapshotContent::Stored(_))
-            && replica.kept_export().is_some_and(|kept| kept.target.1 == self.node);
+            && replica.has_export_for(self.node);
         if is_retry {
             store.claim_precedence(self.node);
         } else if matches!(snapshot.snapshot, SnapshotContent::MetadataOnly)
@@ -542,6 +542,10 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             sent = Box::pin(sending.run(store, snapshot.snapshot)) => sent,
         };
+        // Another group would otherwise take the permit during this one's backoff.
+        if sent.is_err() && sending.replica.has_export_for(self.node) {
+            store.claim_precedence(self.node);
+        }
         sent.map(SnapshotResponse::new).map_err(|error| {
             let (peer, replica) = (self.node, self.target);
             // The link already logs an unreachable peer.

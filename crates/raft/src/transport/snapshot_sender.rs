@@ -154,6 +154,7 @@ impl SnapshotSender {
         let exporting = Box::pin(Export::of(view, bytes));
         let exported = self.replica.retain_log_for(self.target, view.last_index(), exporting).await;
         let export = exported.inspect_err(|_| retries.failed(self.node, FailedAt::Export))?;
+        retries.started_over(self.node);
         retries.exported(view.min_bytes(), export.manifest().bytes());
         watch.set_total_bytes(export.manifest().bytes());
         Ok(Arc::new(export))
@@ -207,7 +208,9 @@ impl SnapshotSender {
         let last = attempt.export.manifest().last()?;
         let sent = self.replica.retain_log_for(self.target, last.index, transfer).await;
         // A receiver that lacks space may have room for a later state, after deletions.
-        attempt.is_final = matches!(sent, Ok(_) | Err(SendError::NoSpace(_)));
+        let is_over = matches!(sent, Ok(_) | Err(SendError::NoSpace(_)));
+        let is_futile = attempt.is_retry && self.replica.snapshot_retries.is_exhausted(self.node);
+        attempt.is_final = is_over || is_futile;
         sent
     }
 

@@ -7,7 +7,7 @@ use annulus_types::{NodeId, ReplicaId};
 use tokio::time::Instant;
 
 use crate::membership::Change;
-use crate::snapshot::kept::KEEP_PERIOD;
+use crate::snapshot::kept::{KEEP_PERIOD, KeptExport};
 use crate::testing::membership::changes::{change, member_of};
 use crate::testing::membership::seed::node_4_is_new;
 use crate::testing::storage::snapshot::node_3_is_left_behind;
@@ -263,11 +263,16 @@ async fn files_make_room_for_other_work_only_if_that_suffices() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn export_is_not_kept_for_a_receiver_that_lacks_space() {
-    let cluster = Box::pin(with_broken_seed(612)).await;
-    cluster.host(4).set_disk_reserve(1 << 20);
-    cluster.disk(4).set_space(1 << 20, DISK_BYTES);
-    let refused = cluster.group(1).seed(member_of(4), TIMEOUT, true).await.unwrap_err();
-    assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
-    assert!(cluster.group(1).replica.kept_export().is_none());
+async fn receiver_that_lacks_space_ends_only_an_export_that_was_kept_for_it() {
+    for (kept_for, stays) in [(member_of(4), false), ((ReplicaId(9), NodeId(9)), true)] {
+        let cluster = Box::pin(with_broken_seed(612)).await;
+        let replica = &cluster.group(1).replica;
+        let kept = replica.kept_export().expect("the transfer broke");
+        replica.export_slot.keep(KeptExport { target: kept_for, ..kept });
+        cluster.host(4).set_disk_reserve(1 << 20);
+        cluster.disk(4).set_space(1 << 20, DISK_BYTES);
+        let refused = cluster.group(1).seed(member_of(4), TIMEOUT, true).await.unwrap_err();
+        assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
+        assert_eq!(replica.kept_export().is_some(), stays, "kept for {kept_for:?}");
+    }
 }

@@ -26,7 +26,7 @@ pub(super) struct Attempt<'a> {
     pub(super) export: Arc<Export>,
     /// Whether the export was kept from an earlier attempt.
     pub(super) is_retry: bool,
-    /// Whether no retry will need the export.
+    /// Whether this receiver will not need the export again.
     pub(super) is_final: bool,
     reads: Arc<Reads>,
 }
@@ -62,8 +62,13 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let Export::Files(files) = self.export.as_ref() else { return };
         let SnapshotSender { replica, target, node, vote, .. } = self.sender;
-        if self.is_final || self.reads.has_failed.load(Ordering::Relaxed) {
+        if self.reads.has_failed.load(Ordering::Relaxed) {
             replica.export_slot.discard(files);
+        } else if self.is_final {
+            // The export may have been kept for another receiver, which still needs it.
+            if replica.has_export_for(*node) {
+                replica.export_slot.discard(files);
+            }
         } else if !self.is_retry || self.reads.has_sent.load(Ordering::Relaxed) {
             replica.export_slot.keep(KeptExport {
                 files: Arc::clone(files),
