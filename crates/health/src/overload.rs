@@ -116,12 +116,11 @@ mod tests {
     }
 
     #[test]
-    fn one_sample_shows_that_writes_wait_for_compaction() {
+    fn newest_reply_shows_that_writes_wait_for_compaction() {
         for (percent, expected) in [(10, ""), (11, "compaction-behind 2")] {
-            let mut evidence = evidence(3, |sample| {
-                sample.diagnostics.nodes[1].compaction_wait_percent = percent;
-            });
-            evidence.samples.truncate(1);
+            let mut evidence = evidence(3, |_| {});
+            let newest = evidence.samples.last_mut().unwrap();
+            newest.diagnostics.nodes[1].compaction_wait_percent = percent;
             assert_eq!(summary(&evidence), expected, "at {percent}%");
             assert_eq!(diagnose(&evidence).unwrap().verdict, Verdict::Healthy);
         }

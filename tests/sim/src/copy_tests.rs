@@ -139,9 +139,9 @@ impl Tracker<'_> {
     }
 }
 
-fn plan() -> Plan {
+fn plan(segment_bytes: u64) -> Plan {
     let mut plan = Plan::quiet(Size { voters: 3, initial_nodes: 3, nodes: 4 }, Growth::FromStart);
-    plan.machines.iter_mut().for_each(|machine| machine.segment_bytes = MIN_SEGMENT_BYTES);
+    plan.machines.iter_mut().for_each(|machine| machine.segment_bytes = segment_bytes);
     Plan { shards: 32, clients: 1, keys: 20, think_ms: Span { min: 100, max: 400 }, ..plan }
 }
 
@@ -181,8 +181,8 @@ async fn digests_agree(world: &World) {
     assert!(!state.history.iter().any(|decision| decision.why.contains("digest differs")));
 }
 
-fn run(receiver: NodeId, steps: &'static [Step], disturb: Disturbance) {
-    simulate(plan(), move |world| async move {
+fn run(plan: Plan, receiver: NodeId, steps: &'static [Step], disturb: Disturbance) {
+    simulate(plan, move |world| async move {
         let scans = Scans::prepare(&world).await.unwrap();
         if receiver == LAGGING {
             directed::lose(&world, &[LAGGING.0]);
@@ -208,7 +208,7 @@ fn run(receiver: NodeId, steps: &'static [Step], disturb: Disturbance) {
 
 fn break_every_step(disturb: Disturbance) {
     for receiver in [NEW, LAGGING] {
-        run(receiver, &STEPS, disturb);
+        run(plan(MIN_SEGMENT_BYTES), receiver, &STEPS, disturb);
     }
 }
 
@@ -244,5 +244,7 @@ fn copy_survives_a_change_of_leader() {
 
 #[test]
 fn copy_continues_after_its_move_was_rolled_back() {
-    run(NEW, &[Step::Transfer], |_, node| Fault::Kill { node, down_ms: 80_000 });
+    // The log must be able to retain the writes of the whole outage.
+    let plan = plan(8 * MIN_SEGMENT_BYTES);
+    run(plan, NEW, &[Step::Transfer], |_, node| Fault::Kill { node, down_ms: 80_000 });
 }

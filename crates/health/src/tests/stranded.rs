@@ -20,7 +20,7 @@ fn strand(sample: &mut Sample, group_gib: u64) {
             }
         }
     }
-    for info in &mut sample.status.table.as_mut().unwrap().nodes {
+    for info in sample.status.nodes.iter_mut().filter_map(|status| status.info.as_mut()) {
         info.peer_addr = format!("host{}:7401", info.id);
     }
     let status = &mut sample.status.nodes[2];
