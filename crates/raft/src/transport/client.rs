@@ -542,7 +542,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             sent = Box::pin(sending.run(store, snapshot.snapshot)) => sent,
         };
-        // Another group would otherwise take the permit during this one's backoff.
+        // Another group would otherwise take the permit during a short backoff. A long one gives it up.
         if sent.is_err() && sending.replica.has_export_for(self.node) {
             store.claim_precedence(self.node);
         }

@@ -35,6 +35,7 @@ use annulus_types::{Error, ErrorKind, NodeId, ReplicaId};
 
 use crate::copy_watch::{CopyAborted, CopyWatch};
 use crate::group::Group;
+use crate::replica::FailedAt;
 use crate::snapshot::{SnapshotContent, SnapshotView};
 use crate::transport::snapshot_sender::{SnapshotSender, check_receiver};
 use crate::types::{AppendRequest, LogId, entry_id, vote, wal_vote};
@@ -81,6 +82,7 @@ impl Group {
         match watch.run(limit, Box::pin(self.send_state(to, keep_reserve, &watch))).await {
             Ok(sent) => sent,
             Err(CopyAborted::Stalled) => {
+                self.replica.snapshot_retries.failed(node, FailedAt::Export);
                 let stage = "sending the group's state".to_owned();
                 Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
             }

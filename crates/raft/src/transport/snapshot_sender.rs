@@ -68,6 +68,8 @@ pub(crate) enum SendError {
     Refused(String),
     #[error("the peer rejected the snapshot: {0}")]
     NoSpace(String),
+    #[error("the last attempts have completed no further file")]
+    Futile,
     #[error(transparent)]
     Malformed(#[from] Malformed),
     #[error(transparent)]
@@ -208,9 +210,7 @@ impl SnapshotSender {
         let last = attempt.export.manifest().last()?;
         let sent = self.replica.retain_log_for(self.target, last.index, transfer).await;
         // A receiver that lacks space may have room for a later state, after deletions.
-        let is_over = matches!(sent, Ok(_) | Err(SendError::NoSpace(_)));
-        let is_futile = attempt.is_retry && self.replica.snapshot_retries.is_exhausted(self.node);
-        attempt.is_final = is_over || is_futile;
+        attempt.is_final = matches!(sent, Ok(_) | Err(SendError::NoSpace(_) | SendError::Futile));
         sent
     }
 
@@ -226,6 +226,9 @@ impl SnapshotSender {
             let held_bytes = manifest.bytes_of(&held);
             watch.resume_at(held_bytes);
             retries.resumed(self.node, held.len());
+            if retries.is_exhausted(self.node) && self.replica.has_export_for(self.node) {
+                return Err(SendError::Futile);
+            }
             let (group, node, bytes) = (self.replica.group, self.node, manifest.bytes());
             tracing::debug!(%group, %node, held_bytes, bytes, "resuming a snapshot transfer");
         }

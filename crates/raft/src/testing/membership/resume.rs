@@ -7,6 +7,7 @@ use annulus_types::{NodeId, ReplicaId};
 use tokio::time::Instant;
 
 use crate::membership::Change;
+use crate::replica::FailedAt;
 use crate::snapshot::kept::{KEEP_PERIOD, KeptExport};
 use crate::testing::membership::changes::{change, member_of};
 use crate::testing::membership::seed::node_4_is_new;
@@ -274,5 +275,22 @@ async fn receiver_that_lacks_space_ends_only_an_export_that_was_kept_for_it() {
         let refused = cluster.group(1).seed(member_of(4), TIMEOUT, true).await.unwrap_err();
         assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
         assert_eq!(replica.kept_export().is_some(), stays, "kept for {kept_for:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_is_made_again_only_if_many_attempts_have_gained_no_file() {
+    for (known_files, exports, value) in [(0, 1, 1), (1, 2, 2)] {
+        let cluster = Box::pin(with_broken_seed(613)).await;
+        Box::pin(cluster.host(4).retirement().cancel(GROUP, member_of(4).0)).await.unwrap();
+        let retries = &cluster.group(1).replica.snapshot_retries;
+        retries.resumed(NodeId(4), known_files);
+        (0..9).for_each(|_| retries.failed(NodeId(4), FailedAt::Export));
+        pass(ms(60_000)).await;
+        let successor = (ReplicaId(99), NodeId(4));
+        cluster.open_replica(4, successor.0).await.expect("a new replica opens");
+        seed(&cluster, 1, successor).await;
+        assert_eq!(effort(&cluster, 1).0, exports, "{known_files} files were known");
+        assert_eq!(cluster.register(4, "z"), Some(value), "{known_files} files were known");
     }
 }

@@ -63,12 +63,16 @@ impl Drop for Attempt<'_> {
         let Export::Files(files) = self.export.as_ref() else { return };
         let SnapshotSender { replica, target, node, vote, .. } = self.sender;
         if self.reads.has_failed.load(Ordering::Relaxed) {
+            return replica.export_slot.discard(files);
+        }
+        let is_for_other =
+            |kept: KeptExport| kept.target.1 != *node && Arc::ptr_eq(&kept.files, files);
+        if replica.kept_export().is_some_and(is_for_other) {
+            // That receiver's attempts decide how long the export stays.
+            return;
+        }
+        if self.is_final {
             replica.export_slot.discard(files);
-        } else if self.is_final {
-            // The export may have been kept for another receiver, which still needs it.
-            if replica.has_export_for(*node) {
-                replica.export_slot.discard(files);
-            }
         } else if !self.is_retry || self.reads.has_sent.load(Ordering::Relaxed) {
             replica.export_slot.keep(KeptExport {
                 files: Arc::clone(files),
