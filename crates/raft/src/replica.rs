@@ -36,7 +36,7 @@ use crate::replica::members::Members;
 use crate::replica::progress::Progress;
 use crate::replica::promises::Promises;
 use crate::replica::retries::SnapshotRetries;
-use crate::snapshot::kept::ExportSlot;
+use crate::snapshot::store::kept::ExportSlot;
 
 pub(crate) use checkpoints::Checkpoints;
 pub(crate) use patience::Patience;

@@ -28,8 +28,8 @@
 //!
 //! # Failure
 //!
-//! A failed or rejected transfer is retried with exponential backoff. The sender keeps its export ([`kept`]) and the
-//! receiver its complete files ([`partial`]), so the retry sends only the rest. Other temporary files left by a crash
+//! A failed or rejected transfer is retried with exponential backoff. The sender keeps its export ([`store::kept`]) and the
+//! receiver its complete files ([`store::partial`]), so the retry sends only the rest. Other temporary files left by a crash
 //! are deleted at startup, and the machine removes rows under unreferenced prefixes. A failed installation halts the
 //! replica (W8). A replica that lost its engine stays absent if it has no valid retained snapshot that connects to its
 //! log.
@@ -38,9 +38,7 @@ pub(crate) mod activity;
 pub(crate) mod export;
 pub(crate) mod files;
 pub(crate) mod install;
-pub(crate) mod kept;
 pub(crate) mod pacer;
-pub(crate) mod partial;
 pub(crate) mod rebuild;
 pub(crate) mod retained;
 pub(crate) mod store;

@@ -1,7 +1,7 @@
 //! Tracks which log entries a leader's snapshot receivers still need. `host::retention` decides whether to keep them.
 //!
 //! A replica is a receiver from the start of its snapshot's export until it has replayed the entries written meanwhile.
-//! Only progress or a kept export (`snapshot::kept`) renews that status. A dead or stuck replica then loses it after
+//! Only progress or a kept export (`snapshot::store::kept`) renews that status. A dead or stuck replica then loses it after
 //! [`RETENTION_GRACE`].
 
 use std::collections::{BTreeMap, BTreeSet};

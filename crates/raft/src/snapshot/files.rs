@@ -26,7 +26,7 @@ use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::type_config::alias::SnapshotMetaOf;
 
-use super::partial::FileSet;
+use super::store::partial::FileSet;
 use super::store::{SnapshotDir, SnapshotStore};
 use crate::types::group_state::GroupState;
 use crate::types::{LogId, Malformed, TypeConfig};

@@ -33,7 +33,7 @@ use annulus_types::{GroupId, ReplicaId};
 use annulus_wal::StreamId;
 
 use super::files::{MANIFEST, Manifest, StoredSnapshot, file_name, invalid, verify};
-use super::partial::PARTIAL_PREFIX;
+use super::store::partial::PARTIAL_PREFIX;
 use super::store::{CUT_PREFIX, SnapshotStore};
 
 const RETAINED_PREFIX: &str = "kept-";

@@ -12,6 +12,8 @@
 //!   process never reuses a name, so a new snapshot cannot disturb the transfer of an older one.
 //! - Disk access never blocks a runtime thread: see [`SnapshotStore::run`].
 
+pub(crate) mod kept;
+pub(crate) mod partial;
 mod resume;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,10 +32,10 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use self::kept::ExportSlot;
+use self::partial::Partials;
 use super::activity::Activity;
-use super::kept::ExportSlot;
 use super::pacer::Pacer;
-use super::partial::Partials;
 use super::retained;
 use super::throttle::Throttle;
 

@@ -14,7 +14,7 @@
 //! - With `keep_reserve`, it must fit there alone too, and the space is measured again after every write.
 //! - A snapshot is acknowledged only once its entries are durable here, even if it did not have to be installed (L9).
 //! - A probe goes through the same checks as a header and stores nothing. Its reply lists the files that the sender
-//!   may skip (`snapshot::partial`).
+//!   may skip (`snapshot::store::partial`).
 //!
 //! # Failure
 //!
@@ -42,8 +42,8 @@ use crate::group::Group;
 use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::Manifest;
-use crate::snapshot::partial::FileSet;
 use crate::snapshot::store::SnapshotStore;
+use crate::snapshot::store::partial::FileSet;
 use crate::types::{LogId, TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::{Weaken, Weakened};
 

@@ -33,8 +33,8 @@ use crate::copy_watch::{COPY_STALL_TIMEOUT, CopyAborted, CopyWatch};
 use crate::replica::{FailedAt, ReplicaState};
 use crate::snapshot::export::Export;
 use crate::snapshot::files::{FileEntry, Manifest, StoredSnapshot};
-use crate::snapshot::partial::FileSet;
 use crate::snapshot::store::SnapshotStore;
+use crate::snapshot::store::partial::FileSet;
 use crate::snapshot::{SnapshotContent, SnapshotView};
 use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 

@@ -14,10 +14,10 @@ use std::sync::{Arc, Weak};
 
 use annulus_runtime::Disk;
 
+use super::kept::ExportSlot;
+use super::partial::{FileSet, PARTIAL_PREFIX};
 use super::{SnapshotDir, SnapshotStore, space_for_copies};
 use crate::snapshot::files::{MANIFEST, Manifest, file_name};
-use crate::snapshot::kept::ExportSlot;
-use crate::snapshot::partial::{FileSet, PARTIAL_PREFIX};
 
 /// The maximum number of exports that a node keeps. A further one replaces the oldest.
 const MAX_KEPT_EXPORTS: usize = 4;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::membership::Change;
 use crate::replica::FailedAt;
-use crate::snapshot::kept::{KEEP_PERIOD, KeptExport};
+use crate::snapshot::store::kept::{KEEP_PERIOD, KeptExport};
 use crate::testing::membership::changes::{change, member_of};
 use crate::testing::membership::seed::node_4_is_new;
 use crate::testing::storage::snapshot::node_3_is_left_behind;

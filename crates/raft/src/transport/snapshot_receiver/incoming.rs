@@ -13,8 +13,8 @@ use super::{ReceiveError, check_free};
 use crate::snapshot::files::{
     CHUNK_BYTES, FileEntry, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot, verify_file,
 };
-use crate::snapshot::partial::FileSet;
 use crate::snapshot::store::SnapshotDir;
+use crate::snapshot::store::partial::FileSet;
 use crate::snapshot::throttle::ThrottlePeriod;
 
 const BLOCK_BYTES: u64 = 4_096;

@@ -1,4 +1,4 @@
-//! One attempt to send an export: produces its messages, and keeps its files if it breaks (`snapshot::kept`).
+//! One attempt to send an export: produces its messages, and keeps its files if it breaks (`snapshot::store::kept`).
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,8 +15,8 @@ use super::SnapshotSender;
 use crate::replica::ReplicaState;
 use crate::snapshot::export::{Export, ExportReader};
 use crate::snapshot::files::FileEntry;
-use crate::snapshot::kept::{KEEP_PERIOD, KeptExport};
-use crate::snapshot::partial::FileSet;
+use crate::snapshot::store::kept::{KEEP_PERIOD, KeptExport};
+use crate::snapshot::store::partial::FileSet;
 use crate::snapshot::throttle::ThrottlePeriod;
 use crate::types::wal_vote;
 

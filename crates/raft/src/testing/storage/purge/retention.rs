@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 use super::{BUDGET, MAX_LOG_BYTES, log_bytes, with_budgets};
 use crate::membership::Change;
 use crate::replica::disk_space::DiskSpace;
-use crate::snapshot::kept::KEEP_PERIOD;
+use crate::snapshot::store::kept::KEEP_PERIOD;
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows, replica_of};
 use crate::weaken::Weakened;

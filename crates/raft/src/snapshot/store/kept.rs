@@ -24,8 +24,8 @@ use annulus_wal::Vote;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::files::StoredSnapshot;
 use crate::replica::ReplicaState;
+use crate::snapshot::files::StoredSnapshot;
 
 /// How long both nodes keep the files of a broken transfer. It covers a restart, and a move that is planned again.
 pub(crate) const KEEP_PERIOD: Duration = Duration::from_secs(300);

@@ -20,7 +20,7 @@
 //! the manifest is synced, so a power failure costs the files that had not reached the disk. Releases up to 0.1.7
 //! delete these directories at startup, like any temporary snapshot.
 //!
-//! [`SnapshotDir`]: super::store::SnapshotDir
+//! [`SnapshotDir`]: super::SnapshotDir
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,10 +30,10 @@ use annulus_runtime::Disk;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::files::{FileReader, Manifest};
 use super::kept::KEEP_PERIOD;
+use crate::snapshot::files::{FileReader, Manifest};
 
-pub(super) const PARTIAL_PREFIX: &str = "partial-";
+pub(crate) const PARTIAL_PREFIX: &str = "partial-";
 const MAX_IDLE: usize = 4;
 
 /// Positions in a manifest's list of files.
