@@ -32,6 +32,9 @@ LOAD_TIMEOUT_S = 3600
 # The default `wal.budget`.
 LOG_BUDGET_MIB = 512
 WAITED = "annulus_engine_compaction_wait_seconds_total"
+ERRORS = "annulus_request_errors_total"
+# Groups split as they grow, and clients retry after these errors until they reach the new group's leader.
+SPLIT_ERRORS = {"Moving", "NotLeader", "NotReady", "StaleRoute"}
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 0x4206, 0x4207
 WAIT_FOR_THREADS = 0x40000000
 
@@ -42,17 +45,13 @@ def samples(port: int) -> list[tuple[str, str, float]]:
     return [(name, labels, float(value)) for name, labels, value in found]
 
 
-def put_counts(cluster: Cluster) -> Counter[str]:
-    """The puts of all nodes that failed, and those that ended within each bound of the histogram."""
+def count_puts(cluster: Cluster, metric: str, label: str) -> Counter[str]:
+    """Adds up a metric of the puts at all nodes, by the values of one label."""
     counts: Counter[str] = Counter()
     for port in cluster.ports:
         for name, labels, value in samples(port):
-            if 'operation="put"' not in labels:
-                continue
-            if name == "annulus_request_duration_seconds_bucket":
-                counts[labels.split('le="')[1].split('"')[0]] += int(value)
-            elif name == "annulus_request_errors_total" and not re.search("NotLeader|StaleRoute", labels):
-                counts["failed"] += int(value)
+            if name == metric and 'operation="put"' in labels:
+                counts[labels.split(f'{label}="')[1].split('"')[0]] += int(value)
     return counts
 
 
@@ -68,12 +67,13 @@ def load(options: argparse.Namespace, cleanup: ExitStack, nodes: int, gib: int) 
     keys = max(1, (gib - 1) * KEYS_PER_GIB)
     bench = f"bench --workload put --in-flight 256 --seconds 1 --keep --value-bytes {VALUE_BYTES} --keys {keys}"
 
-    def write() -> Counter[str]:
+    def write() -> tuple[Counter[str], Counter[str]]:
         run(*kvctl, *bench.split(), timeout_s=LOAD_TIMEOUT_S)
-        # An import keeps up to 16 MiB in flight, so it must repeat some puts when the pace drops.
-        counts = put_counts(cluster)
+        # An import keeps up to 16 MiB in flight, so its puts take longer. It must only finish.
+        counts = count_puts(cluster, "annulus_request_duration_seconds_bucket", "le")
+        errors = count_puts(cluster, ERRORS, "kind")
         run(*kvctl, "import", "last.jsonl", timeout_s=LOAD_TIMEOUT_S)
-        return counts
+        return counts, errors
 
     peaks: dict[str, float] = {}
     started = time.monotonic()
@@ -85,16 +85,15 @@ def load(options: argparse.Namespace, cleanup: ExitStack, nodes: int, gib: int) 
                     peaks[name] = max(peaks.get(name, 0), value)
             time.sleep(1)
     took_s = time.monotonic() - started
-    counts = writing.result()
-    failed = counts["failed"]
+    counts, errors = writing.result()
     log_mib = peaks["annulus_wal_bytes"] / MIB
     slow = {bound: counts["+Inf"] - counts[bound] for bound in ["0.25", "0.5", "1", "2.5"]}
-    print(f"{gib} GiB in {took_s:.0f} s, of which writes waited {peaks.get(WAITED, 0):.0f} s; {failed} attempts failed")
+    print(f"{gib} GiB in {took_s:.0f} s, of which writes waited {peaks.get(WAITED, 0):.0f} s")
     print(f"of {counts['+Inf']} puts, these took more seconds than each bound: {slow}")
-    print(f"the import repeated {put_counts(cluster)['failed'] - failed} attempts")
+    print(f"errors: {dict(errors)}; in the import: {dict(count_puts(cluster, ERRORS, 'kind') - errors)}")
     runs, lag_s = peaks["annulus_engine_compaction_backlog_runs"], peaks["annulus_group_lag_seconds"]
     print(f"at most {runs:.0f} runs in level 0, {log_mib:.0f} MiB of log and {lag_s:.1f} s of lag")
-    assert failed == 0, "puts have failed"
+    assert set(errors) <= SPLIT_ERRORS, "puts have failed"
     assert slow["1"] <= counts["+Inf"] / 1000 and slow["2.5"] == 0, "puts have stalled"
     # The log is purged only after it has exceeded its budget.
     assert log_mib < 2 * LOG_BUDGET_MIB, "a replica has lagged by more than the log's budget"
