@@ -44,6 +44,7 @@ mod layout;
 mod levels;
 mod lookup;
 mod numbers;
+mod options;
 mod overlap;
 mod partitions;
 mod reader;
@@ -70,8 +71,6 @@ use std::{fmt, io, thread};
 
 use ::fjall::compaction::filter::Factory;
 use ::fjall::{AbstractTree as _, Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
-use annulus_runtime::{Disk as _, RealDisk};
-use annulus_types::DiskReserve;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
@@ -81,6 +80,8 @@ use self::compactor::Compactor;
 use self::control::WriterControl;
 use self::damage::Findings;
 use self::numbers::BatchNumbers;
+pub use self::options::FjallOptions;
+use self::options::MIN_JOURNAL_BYTES;
 use self::overlap::Overlap;
 use self::partitions::Partitions;
 use self::reader::FjallReader;
@@ -95,26 +96,14 @@ use crate::common::{
 use crate::lookup_meter::{LookupMeter, LookupTimes};
 use crate::row_cache::RowCache;
 use crate::{
-    Batch, CpuBudget, DEFAULT_MEMORY_BYTES, Damage, Engine, EngineError, EngineStats, OnFailure,
+    Batch, CpuBudget, Damage, Engine, EngineError, EngineStats, OnFailure,
     Reader, Row, View, WriteCredit, key,
 };
 
 /// The name of the fjall keyspace. It is stored on disk and must never change.
 const KEYSPACE: &str = "annulus";
-/// fjall rejects a smaller journal size limit.
-const MIN_JOURNAL_BYTES: u64 = 64 * 1024 * 1024;
-/// Smaller memtables produce too many tables; larger ones slow down startup.
-const MIN_MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
-const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// Two memtables, those that a compaction pins, and their overhead take about this many times the size of one.
-const RESIDENT_MEMTABLES: u64 = 5;
-/// Caps the table size, at most two memtables, because a compaction may hold a whole table in memory.
-const MAX_TABLE_BYTES: u64 = 32 * 1024 * 1024;
-/// The write buffer is written at an eighth of the memtable size, and at most at this size.
-const MAX_GENERATION_BYTES: u64 = 4 * 1024 * 1024;
 /// fjall's worker threads. The first only flushes, and the second tries the parked strategy.
 const WORKERS: usize = 2;
-const CACHE_PER_HELPER: u64 = 768 * 1024;
 /// Limits open table files, to leave file descriptors for the rest of the node.
 const MAX_OPEN_TABLES: usize = 200;
 /// A range read first copies this many more buffered changes than its row limit, because some of them are deletes.
@@ -123,67 +112,6 @@ const MIN_OVERLAY_CHANGES: usize = 64;
 const DELETE_KEYS: usize = 1_000;
 /// On close, the engine abandons writes that take longer than this.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FjallOptions {
-    pub cache_bytes: u64,
-    pub row_cache_bytes: u64,
-    /// A memtable is flushed when it exceeds this size. Two exist at once, and each compaction pins those that existed
-    /// when it started.
-    pub memtable_bytes: u64,
-    /// The oldest journals are flushed and deleted when all journals together exceed this size. At least 64 MiB.
-    pub max_journal_bytes: u64,
-    /// The node's disk reserve, near which compactions stay small and sweeps become eager.
-    pub reserve: DiskReserve,
-}
-
-impl Default for FjallOptions {
-    fn default() -> Self {
-        Self::within(DEFAULT_MEMORY_BYTES)
-    }
-}
-
-impl FjallOptions {
-    /// Derives the sizes from a memory budget: 3/16 for the block cache, 1/16 per memtable, and the rest, which is
-    /// usually half, for the row cache, which large indexes and filters borrow from (`partitions`).
-    ///
-    /// With fjall's defaults (64 MiB memtable, 512 MiB of journals), a running node holds three times its live data on
-    /// disk and a restart replays up to 512 MiB.
-    #[must_use]
-    pub fn within(memory_bytes: u64) -> Self {
-        let memtable_bytes = (memory_bytes / 16).clamp(MIN_MEMTABLE_BYTES, MAX_MEMTABLE_BYTES);
-        let cache_bytes = memory_bytes / 16 * 3;
-        Self {
-            cache_bytes,
-            row_cache_bytes: (memory_bytes - cache_bytes)
-                .saturating_sub(RESIDENT_MEMTABLES * memtable_bytes),
-            memtable_bytes,
-            max_journal_bytes: (8 * memtable_bytes).max(MIN_JOURNAL_BYTES),
-            reserve: DiskReserve::DEFAULT,
-        }
-    }
-
-    /// The threads that overlap each kind of read: 64 with a node's default budget. Each may hold a large value.
-    fn max_helpers(self) -> usize {
-        (self.cache_bytes / CACHE_PER_HELPER).clamp(32, 256) as usize
-    }
-
-    /// Shrinks the memtables on a small volume, so that a merge of level 0 fits in the node's disk reserve.
-    fn for_volume(self, dir: &Path) -> Self {
-        let space = dir.ancestors().find_map(|dir| RealDisk.space(dir).ok());
-        let max_bytes = space.map_or(u64::MAX, |space| (space.total / 64).max(1 << 20));
-        Self { memtable_bytes: self.memtable_bytes.min(max_bytes), ..self }
-    }
-
-    fn table_bytes(self) -> u64 {
-        (2 * self.memtable_bytes).min(MAX_TABLE_BYTES)
-    }
-
-    /// With a node's budget, this is at most an eighth of the backlog at which apply pauses.
-    fn generation_bytes(self) -> usize {
-        (self.memtable_bytes / 8).clamp(1, MAX_GENERATION_BYTES) as usize
-    }
-}
 
 pub struct FjallEngine {
     // Must be dropped first, so that `_close_guard` holds the last reference and closes the database.
