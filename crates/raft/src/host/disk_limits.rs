@@ -9,7 +9,9 @@
 //!    quorum without it. It keeps serving its current state and catches up when space is freed.
 //!
 //! These limits take up to a second to reach the leaders. Leaders therefore pace their entries by their own and a
-//! quorum's free space, so that the writes of that second fit in the reserve. This slows only small or full disks.
+//! quorum's free space, so that the writes of that second fit in the reserve. This slows only small or full disks. A
+//! follower outside that quorum, or one that catches up, receives entries faster. It accepts only as many as fit until
+//! the next measurement.
 //!
 //! Callers of the group decide which operations add data.
 
@@ -24,7 +26,7 @@ use annulus_wal::Wal;
 use crate::group::Group;
 use crate::host::Host;
 use crate::host::options::Options;
-use crate::replica::disk_space::{DiskSpace, NodeDiskSpace};
+use crate::replica::disk_space::{DiskSpace, EntryAllowance, NodeDiskSpace};
 
 /// A byte goes to the log, a journal and a table, and one second of writes may take half of the free space.
 const PACE_DIVISOR: u64 = 6;
@@ -35,6 +37,7 @@ pub(crate) struct DiskLimits {
     pub(super) wal: Wal,
     pub(super) links: Arc<Links>,
     pub(super) disk_space: NodeDiskSpace,
+    pub(super) allowance: Arc<EntryAllowance>,
     /// The disk reserve, or 0 if it is unknown.
     pub(super) reserve_bytes: AtomicU64,
 }
@@ -51,6 +54,9 @@ impl DiskLimits {
     pub(super) fn set_disk_space(&self, space: DiskSpace) {
         self.disk_space.set(space);
         self.options.own.set_short_of_disk(space <= DiskSpace::Reserve);
+        let measured = self.links.space(self.options.own.info.id);
+        let tight = measured.filter(|it| it.reserve_bytes > 0 && space <= DiskSpace::Little);
+        self.allowance.set(tight.map_or(u64::MAX, entry_allowance));
     }
 
     pub(super) fn set_reserve_bytes(&self, bytes: u64) {
@@ -148,6 +154,12 @@ impl DiskLimits {
         let rate = pace / members.len().max(1) as u64;
         replica.disk_limits.bytes_per_second.store(rate.max(1), Ordering::Relaxed);
     }
+}
+
+/// The entries that a tight disk may receive before it is measured again.
+fn entry_allowance(space: v1::NodeSpace) -> u64 {
+    let floor_bytes = DiskReserve::reported(space.reserve_bytes).exhausted();
+    (space.free_bytes.saturating_sub(floor_bytes) / PACE_DIVISOR).max(1)
 }
 
 /// The bytes per second that a node's disk may receive.

@@ -135,6 +135,7 @@ impl Host {
             wal: stores.wal.clone(),
             links: links(),
             disk_space: NodeDiskSpace::default(),
+            allowance: Arc::default(),
             reserve_bytes: 0.into(),
         });
         let leadership = Arc::new(Leadership { links: links(), registry: registry() });
@@ -194,6 +195,7 @@ impl Host {
                 registry: registry(),
                 poller,
                 append_budget: Arc::new(AppendBudget::new(options.queue_bytes)),
+                allowance: Arc::clone(&disk_limits.allowance),
                 weaken,
             }),
             snapshot_receiver: SnapshotReceiver {

@@ -40,6 +40,28 @@ impl NodeDiskSpace {
     }
 }
 
+/// The bytes of entries that a node may accept from leaders until it measures its disk again.
+#[derive(Debug)]
+pub(crate) struct EntryAllowance(AtomicU64);
+
+impl Default for EntryAllowance {
+    fn default() -> Self {
+        Self(AtomicU64::new(u64::MAX))
+    }
+}
+
+impl EntryAllowance {
+    pub(crate) fn set(&self, bytes: u64) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns `false` if nothing is left. The last append may exceed the allowance, so that any size fits.
+    pub(crate) fn take(&self, bytes: u64) -> bool {
+        let rest = |left: u64| left.saturating_sub(bytes);
+        self.0.update(Ordering::Relaxed, Ordering::Relaxed, rest) > 0
+    }
+}
+
 /// The free space that a replica lacked when it was last offered a snapshot, and its position at that time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SnapshotShortage {

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use annulus_proto::v1;
@@ -27,6 +28,7 @@ use tokio::task::unconstrained;
 use tokio::time::timeout;
 
 use crate::group::Group;
+use crate::replica::disk_space::EntryAllowance;
 use crate::transport::append_budget::AppendBudget;
 use crate::transport::client::REPLY_TIMEOUT;
 use crate::transport::requests::{answer_heartbeat, append_reply, decode_append, failed, reply_to};
@@ -43,6 +45,7 @@ type Answered = (Option<StreamId>, v1::Envelope);
 
 pub(super) struct Appends {
     budget: Arc<AppendBudget>,
+    allowance: Arc<EntryAllowance>,
     running: FuturesUnordered<BoxFuture<'static, Answered>>,
     /// How many of them belong to each replication stream.
     counts: BTreeMap<StreamId, usize>,
@@ -51,12 +54,12 @@ pub(super) struct Appends {
 }
 
 impl Appends {
-    pub(super) fn new(budget: Arc<AppendBudget>) -> Self {
+    pub(super) fn new(budget: Arc<AppendBudget>, allowance: Arc<EntryAllowance>) -> Self {
         let running: FuturesUnordered<BoxFuture<'static, Answered>> = FuturesUnordered::new();
         // `FuturesUnordered` wakes its task again after a poll that reached all its futures. A future that stays
         // pending is not polled again, which avoids that extra wake-up.
         running.push(Box::pin(pending::<Answered>()));
-        Self { budget, running, counts: BTreeMap::new(), ready: Arc::default() }
+        Self { budget, allowance, running, counts: BTreeMap::new(), ready: Arc::default() }
     }
 
     /// Adds a request of a replication stream. [`Self::next`] runs it.
@@ -71,7 +74,7 @@ impl Appends {
         let earlier = std::mem::replace(count, *count + 1);
         let request = if earlier >= MAX_APPENDS_PER_STREAM {
             Err("too many appends are waiting")
-        } else if group.replica.disk_limits.rejects_entries() && !wire.entries.is_empty() {
+        } else if !self.fits_on_disk(&group, &wire) {
             Err("the disk is full")
         } else if let Some(permit) = self.budget.try_acquire(&group.replica, &wire) {
             decode_append(&group, wire).map(|request| (request, permit))
@@ -86,6 +89,19 @@ impl Appends {
             };
             (Some(stream), reply_to(&envelope, body))
         })));
+    }
+
+    fn fits_on_disk(&self, group: &Group, wire: &v1::AppendRequest) -> bool {
+        let limits = &group.replica.disk_limits;
+        if wire.entries.is_empty() {
+            return true;
+        }
+        if limits.rejects_entries() {
+            return false;
+        }
+        let bytes = wire.entries.iter().map(|entry| entry.payload.len() as u64).sum();
+        // A full group needs this replica for its deletions, and its leader paces them.
+        limits.is_group_short.load(Ordering::Relaxed) || self.allowance.take(bytes)
     }
 
     /// Rejects an append that did not fit the budget, once a retry would fit. After an earlier rejection, the leader

@@ -30,6 +30,7 @@ use tonic::{Status, Streaming};
 use crate::group::Group;
 use crate::host::polls::Poller;
 use crate::registry::Registry;
+use crate::replica::disk_space::EntryAllowance;
 use crate::transport::append_budget::AppendBudget;
 use crate::transport::appends::Appends;
 use crate::transport::requests::{answer, reply_to, undeliverable};
@@ -51,6 +52,7 @@ pub(crate) struct PeerServer {
     pub(crate) registry: Arc<Registry>,
     pub(crate) poller: Arc<Poller>,
     pub(crate) append_budget: Arc<AppendBudget>,
+    pub(crate) allowance: Arc<EntryAllowance>,
     pub(crate) weaken: Weakened,
 }
 
@@ -106,7 +108,7 @@ impl Inbound {
         outgoing: Outgoing,
     ) -> Self {
         let has_pinged = Arc::default();
-        let appends = Appends::new(Arc::clone(&server.append_budget));
+        let appends = Appends::new(Arc::clone(&server.append_budget), Arc::clone(&server.allowance));
         Self { server, outgoing, replies, peer: None, has_pinged, appends }
     }
 

@@ -88,6 +88,23 @@ async fn node_with_a_full_disk_rejects_log_entries_and_gives_up_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lone_tight_follower_accepts_only_the_entries_that_fit_until_its_next_measurement() {
+    let cluster = Box::pin(TestCluster::new(3, 101, Weakened::default())).await;
+    // This leaves 150,000 bytes above a quarter of the reserve, of which a sixth may be taken.
+    let space = v1::NodeSpace { free_bytes: 400_000, reserve_bytes: 1_000_000, is_full: true };
+    cluster.host(2).options().own.set_space(space);
+    cluster.host(2).set_disk_space(DiskSpace::Reserve);
+    let name = "x".repeat(10_000);
+    for value in 1..=10 {
+        cluster.propose(1, &name, value, TIMEOUT).await.expect("two nodes are a majority");
+    }
+    pass(ms(2_000)).await;
+    assert_eq!(cluster.register(2, &name), Some(3));
+    cluster.host(2).set_disk_space(DiskSpace::Reserve);
+    until("node 2 has caught up", || cluster.everyone_holds(&name, 10)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_paces_its_entries_by_the_free_space_of_a_quorum() {
     let cluster = Box::pin(TestCluster::new(3, 97, Weakened::default())).await;
     let name = "x".repeat(10_000);
