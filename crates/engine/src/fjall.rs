@@ -96,8 +96,8 @@ use crate::common::{
 use crate::lookup_meter::{LookupMeter, LookupTimes};
 use crate::row_cache::RowCache;
 use crate::{
-    Batch, CpuBudget, Damage, Engine, EngineError, EngineStats, OnFailure,
-    Reader, Row, View, WriteCredit, key,
+    Batch, CpuBudget, Damage, Engine, EngineError, EngineStats, OnFailure, Reader, Row, View,
+    WriteCredit, key,
 };
 
 /// The name of the fjall keyspace. It is stored on disk and must never change.

@@ -65,8 +65,10 @@ impl SnapshotRetries {
         };
         let mut retries = self.retries.lock();
         let retry = retries.entry((node, replica)).or_default();
-        retry.delay = (retry.delay * 2).clamp(MIN_DELAY, max_delay);
-        retry.not_before = Some(Instant::now() + retry.delay);
+        let delay = (retry.delay * 2).clamp(MIN_DELAY, max_delay);
+        retry.not_before = Some(Instant::now() + delay);
+        // A failed check does not undo the backoff of the transfers before it.
+        retry.delay = retry.delay.max(delay);
     }
 
     /// Resets the backoff if the receiver holds more files than ever before, because the copy is getting somewhere.
@@ -133,6 +135,11 @@ mod tests {
             assert!(!retries.is_exhausted(node));
             retries.failed(node, FailedAt::Export);
         }
+        retries.failed(node, FailedAt::Check);
+        assert_eq!(
+            retries.delayed_until(node, ReplicaId(1)),
+            Some(Instant::now() + MAX_CHECK_DELAY)
+        );
         retries.started_over(node);
         assert!(retries.is_exhausted(node), "a new export is no progress");
         retries.resumed(node, 1);

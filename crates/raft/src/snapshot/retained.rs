@@ -99,7 +99,7 @@ pub(crate) async fn release_if_tight(
 ) -> io::Result<()> {
     let disk = store.disk();
     let root = store.dir().to_owned();
-    let reserve = store.reserve_bytes();
+    let tight_bytes = store.tight_bytes();
     let release = move || {
         let mut needless = Vec::new();
         let mut bytes = 0;
@@ -113,7 +113,7 @@ pub(crate) async fn release_if_tight(
                 bytes += manifest.bytes();
             }
         }
-        if bytes > 0 && disk.space(&root)?.free < 2 * reserve + SPARE_FACTOR * bytes {
+        if bytes > 0 && disk.space(&root)?.free < tight_bytes + SPARE_FACTOR * bytes {
             clear(disk.as_ref(), &root, |name| name.is_none_or(|name| !needless.contains(&name)));
         }
         Ok(())

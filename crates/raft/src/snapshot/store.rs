@@ -162,6 +162,14 @@ impl SnapshotStore {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
 
+    /// The free space below which optional files go, or 0 while the reserve is unknown.
+    pub(crate) fn tight_bytes(&self) -> u64 {
+        match self.reserve_bytes() {
+            0 => 0,
+            bytes => DiskReserve::reported(bytes).tight(),
+        }
+    }
+
     pub(crate) fn set_reserve_bytes(&self, bytes: u64) {
         self.reserve_bytes.store(bytes, Ordering::Relaxed);
     }

@@ -108,7 +108,8 @@ impl Inbound {
         outgoing: Outgoing,
     ) -> Self {
         let has_pinged = Arc::default();
-        let appends = Appends::new(Arc::clone(&server.append_budget), Arc::clone(&server.allowance));
+        let appends =
+            Appends::new(Arc::clone(&server.append_budget), Arc::clone(&server.allowance));
         Self { server, outgoing, replies, peer: None, has_pinged, appends }
     }
 

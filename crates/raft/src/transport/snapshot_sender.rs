@@ -226,7 +226,12 @@ impl SnapshotSender {
             let held_bytes = manifest.bytes_of(&held);
             watch.resume_at(held_bytes);
             retries.resumed(self.node, held.len());
-            if retries.is_exhausted(self.node) && self.replica.has_export_for(self.node) {
+            // A receiver that has all files may be installing them.
+            let lacks_files = held.len() < manifest.files.len();
+            if lacks_files
+                && retries.is_exhausted(self.node)
+                && self.replica.has_export_for(self.node)
+            {
                 return Err(SendError::Futile);
             }
             let (group, node, bytes) = (self.replica.group, self.node, manifest.bytes());

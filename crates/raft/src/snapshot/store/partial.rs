@@ -12,7 +12,7 @@
 //!
 //! - Files are reused only under an identical manifest, which has the last entry and every file's checksum.
 //! - The list of complete files is only a hint. The receiver reads every file back before the installation.
-//! - A node has at most [`MAX_IDLE`] idle snapshots, one per group, each for [`KEEP_PERIOD`].
+//! - A node has at most [`MAX_IDLE`] idle snapshots, one per group, each for [`KEEP_PERIOD`] after its last probe.
 //!
 //! # Failure
 //!
@@ -77,13 +77,15 @@ impl Partials {
         (partials, unwanted)
     }
 
-    /// The complete files of this snapshot, or `None` while it is in use.
+    /// The complete files of this snapshot, or `None` while it is in use. Asking postpones their expiry, because a
+    /// retry may have to wait for other transfers.
     pub(crate) fn held(&self, manifest: &Manifest) -> Option<FileSet> {
-        let dirs = self.dirs.lock();
-        match dirs.values().find(|partial| partial.manifest == *manifest) {
-            Some(partial) => partial.idle_until.map(|_| partial.complete.clone()),
-            None => Some(FileSet::new()),
-        }
+        let mut dirs = self.dirs.lock();
+        let Some(partial) = dirs.values_mut().find(|partial| partial.manifest == *manifest) else {
+            return Some(FileSet::new());
+        };
+        *partial.idle_until.as_mut()? = Instant::now() + KEEP_PERIOD;
+        Some(partial.complete.clone())
     }
 
     /// Registers a new directory as in use.
@@ -219,6 +221,17 @@ mod tests {
         assert_eq!(partials.held(&same), None);
         assert_eq!(partials.resume(&same, &first), None, "it is in use");
         assert!(partials.release(|_| true).is_empty(), "it is in use");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn files_stay_while_their_sender_waits_for_its_turn() {
+        let partials = Partials::default();
+        interrupt(&partials, "a", manifest(1, 0));
+        for _ in 0..3 {
+            tokio::time::advance(KEEP_PERIOD / 2).await;
+            assert!(partials.release(|_| false).is_empty());
+            assert_eq!(partials.held(&manifest(1, 0)), Some(FileSet::from([0])));
+        }
     }
 
     #[tokio::test(start_paused = true)]

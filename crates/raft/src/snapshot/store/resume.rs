@@ -126,7 +126,7 @@ impl SnapshotStore {
         }
         // The query fails on a disk that is too full for the snapshot directory.
         let free = self.space().await.map_or(0, |space| space.free);
-        let min_free = 2 * self.reserve_bytes() + self.space_for_incoming();
+        let min_free = self.tight_bytes() + self.space_for_incoming();
         let is_in_the_way = |manifest: &Manifest| {
             free < min_free
                 .saturating_add(space_for_copies(manifest.bytes(), self.is_engine_crash_safe))

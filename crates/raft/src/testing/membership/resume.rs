@@ -279,6 +279,42 @@ async fn receiver_that_lacks_space_ends_only_an_export_that_was_kept_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn broken_transfer_prolongs_an_export_that_was_kept_for_another_receiver() {
+    let mut cluster = Box::pin(with_broken_seed(614)).await;
+    cluster.stop(4, Crash::Kill).await;
+    cluster.disk(4).remove_dir_all(&dirs(&cluster, 4)[0]).unwrap();
+    cluster.restart(4, Rows::Kept).await.expect("the log is intact");
+    let (replica, other) = (&cluster.group(1).replica, (ReplicaId(9), NodeId(9)));
+    let kept = replica.kept_export().expect("the transfer broke");
+    let until = Instant::now() + ms(30_000);
+    replica.export_slot.keep(KeptExport { target: other, until, ..kept });
+    tokio::select! {
+        () = seed(&cluster, 1, member_of(4)) => panic!("the transfer has not been broken"),
+        () = until_first_file_arrives(&cluster, 4) => {}
+    }
+    pass(ms(60_000)).await;
+    assert_eq!(replica.kept_export().map(|kept| kept.target), Some(other));
+}
+
+#[tokio::test(start_paused = true)]
+async fn exhausted_backoff_does_not_discard_a_snapshot_that_is_being_installed() {
+    let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(615)).await;
+    write(&cluster, leader, 1).await;
+    cluster.restart(3, Rows::Kept).await.expect("the log is intact");
+    cluster.host(3).stores.snapshots.throttle.set_rate(RATE / 4);
+    let activity = &cluster.host(3).stores.snapshots.activity;
+    until("the installation has begun", || activity.of(GROUP).copied_bytes > 0).await;
+    let retries = &cluster.group(leader).replica.snapshot_retries;
+    retries.resumed(NodeId(3), usize::MAX);
+    (0..9).for_each(|_| retries.failed(NodeId(3), FailedAt::Export));
+    cluster.reset_connections(leader, 3);
+    write(&cluster, leader, 2).await;
+    pass(ms(60_000)).await;
+    until("node 3 has the later write", || cluster.register(3, "z") == Some(2)).await;
+    assert_eq!(effort(&cluster, leader), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn export_is_made_again_only_if_many_attempts_have_gained_no_file() {
     for (known_files, exports, value) in [(0, 1, 1), (1, 2, 2)] {
         let cluster = Box::pin(with_broken_seed(613)).await;

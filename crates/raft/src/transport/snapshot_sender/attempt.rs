@@ -65,21 +65,20 @@ impl Drop for Attempt<'_> {
         if self.reads.has_failed.load(Ordering::Relaxed) {
             return replica.export_slot.discard(files);
         }
+        let has_sent = self.reads.has_sent.load(Ordering::Relaxed);
+        let until = Instant::now() + KEEP_PERIOD;
         let is_for_other =
-            |kept: KeptExport| kept.target.1 != *node && Arc::ptr_eq(&kept.files, files);
-        if replica.kept_export().is_some_and(is_for_other) {
-            // That receiver's attempts decide how long the export stays.
-            return;
-        }
-        if self.is_final {
+            |kept: &KeptExport| kept.target.1 != *node && Arc::ptr_eq(&kept.files, files);
+        if let Some(kept) = replica.kept_export().filter(is_for_other) {
+            // Only that receiver may end the export early. This one prolongs it while it gets somewhere.
+            if has_sent && !self.is_final && !replica.snapshot_retries.is_exhausted(*node) {
+                replica.export_slot.keep(KeptExport { until, ..kept });
+            }
+        } else if self.is_final {
             replica.export_slot.discard(files);
-        } else if !self.is_retry || self.reads.has_sent.load(Ordering::Relaxed) {
-            replica.export_slot.keep(KeptExport {
-                files: Arc::clone(files),
-                target: (*target, *node),
-                vote: wal_vote(vote),
-                until: Instant::now() + KEEP_PERIOD,
-            });
+        } else if !self.is_retry || has_sent {
+            let (files, target, vote) = (Arc::clone(files), (*target, *node), wal_vote(vote));
+            replica.export_slot.keep(KeptExport { files, target, vote, until });
         }
     }
 }
