@@ -1,7 +1,8 @@
 //! The rules about nodes that refuse or delay calls because they have more work than they can finish.
 //!
-//! The rule about refusals needs only two replies of a node, a second apart, because an overloaded node may miss samples, and its leases may
-//! lapse for a moment. A node does not count refusals for a rate limit, a quota or a locked key as overload.
+//! The rule about refusals needs only two replies of a node, a second apart, because an overloaded node may miss
+//! samples, and its leases may lapse for a moment. A node does not count refusals for a rate limit, a quota or a locked
+//! key as overload.
 
 use std::collections::BTreeMap;
 

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use annulus_proto::v1;
 use annulus_text::units::human_bytes;
+use annulus_types::GroupId;
 use annulus_types::disk::{SNAPSHOT_ROW_OVERHEAD_BYTES, space_for_copies};
 
 use crate::cluster::Cluster;
@@ -60,7 +61,9 @@ impl<'a> StrandedNode<'a> {
         let space = sample.space(id)?;
         let measured = sample.measured(id)?;
         let rejects_entries = if measured.disk_reserve_bytes > 0 {
-            measured.replicas.iter().any(|replica| replica.rejects_entries)
+            // The manager's group can do without a node that the data groups need.
+            let mut of_data = measured.replicas.iter().filter(|it| it.group != GroupId::MANAGER.0);
+            of_data.any(|replica| replica.rejects_entries)
         } else {
             // An older release does not say so. It accepts entries while its groups need it, and then does not lag.
             space.free < space.reserve.exhausted() && cluster.catching_up().any(|node| node == id)
@@ -109,7 +112,8 @@ impl<'a> StrandedNode<'a> {
                 or other nodes have problems."
                 .to_owned();
         }
-        if self.peak_bytes(replica_bytes) + self.kept_bytes() <= self.space.used + self.space.free {
+        let needed_bytes = self.peak_bytes(replica_bytes) + self.kept_bytes();
+        if needed_bytes <= self.space.used + self.space.free {
             return format!(
                 "Otherwise run `kvctl node can-stop {id} --wait`. Once that succeeds, stop the node, delete its data \
                     directory, and start it with `{}`. The manager then rebuilds its replicas.",
@@ -118,8 +122,9 @@ impl<'a> StrandedNode<'a> {
         }
         format!(
             "Do not empty its data directory, because a rebuild would not fit on this disk. To do without the node, \
-                {}run `kvctl node drain {id}` and `kvctl moves --wait`.",
-            join_step(sample, cluster, id)
+                {}run `kvctl node drain {id}` and `kvctl moves --wait`. Its replicas need {} of free space elsewhere.",
+            join_step(sample, cluster, id),
+            human_bytes(with_larger_reserve(needed_bytes))
         )
     }
 
@@ -150,8 +155,7 @@ impl<'a> StrandedNode<'a> {
         let for_snapshot = self.peak_bytes(largest_bytes).saturating_sub(self.space.free);
         let bytes =
             missed_bytes + for_snapshot.max(self.missing_snapshot_bytes) + self.kept_bytes();
-        // The reserve of a small disk takes a quarter of any addition.
-        bytes + bytes / 3
+        with_larger_reserve(bytes)
     }
 
     fn peak_bytes(&self, snapshot_bytes: u64) -> u64 {
@@ -165,6 +169,11 @@ impl<'a> StrandedNode<'a> {
     fn kept_bytes(&self) -> u64 {
         self.space.reserve.urgent()
     }
+}
+
+/// The reserve of a small disk takes a quarter of any addition.
+fn with_larger_reserve(bytes: u64) -> u64 {
+    bytes + bytes / 3
 }
 
 fn snapshot_bytes(shard: &v1::ShardStatus) -> u64 {

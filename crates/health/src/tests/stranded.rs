@@ -106,3 +106,12 @@ fn node_of_an_older_release_is_judged_by_the_default_reserve() {
         assert_eq!(advice.contains("rejects log entries"), is_stranded, "{advice}");
     }
 }
+
+#[test]
+fn node_that_rejects_only_the_managers_entries_still_receives_deletions() {
+    let advice = action("disk-full", |sample| {
+        strand(sample, 40);
+        sample.diagnostics.nodes[2].replicas[0].group = annulus_types::GroupId::MANAGER.0;
+    });
+    assert!(advice.contains("Deleting keys"), "{advice}");
+}

@@ -1,8 +1,8 @@
 //! Tests of the choice of nodes and zones, and of the actions of a step.
 
-use super::super::view::Disk;
 use annulus_types::DiskReserve;
 
+use super::super::view::Disk;
 use super::*;
 
 /// A healthy cluster with one node for each letter, which is its zone.
