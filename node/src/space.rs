@@ -165,6 +165,8 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
             disk.space(&dir).map(|space| (space, before.max(compaction_bytes())))
         };
         let Ok(Ok((space, compaction_bytes))) = local.env.blocking.run(read).await else {
+            // The last measurement still holds. Without this, a tight node would stop accepting entries.
+            host.set_disk_space(level);
             continue;
         };
         let reserve_bytes = reserve(&local.options).on(space.total).bytes();

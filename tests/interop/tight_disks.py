@@ -441,11 +441,15 @@ def assert_recovers(cluster: Cluster) -> None:
     cluster.verify()
 
 
+def size_after(words: str, action: str) -> int:
+    [(number, unit)] = re.findall(rf"{words} ([\d.]+) (MiB|GiB)", action)
+    return int(float(number) * {"MiB": MIB, "GiB": 1024 * MIB}[unit])
+
+
 def enlarge_as_advised(cluster: Cluster, check: str) -> None:
     action = wait_for_advice(cluster, check, "Enlarge its disk by")
-    [(number, unit)] = re.findall(r"Enlarge its disk by ([\d.]+) (MiB|GiB)", action)
     disk = cluster.nodes[3].disk
-    size = shutil.disk_usage(disk).total + int(float(number) * {"MiB": MIB, "GiB": 1024 * MIB}[unit])
+    size = shutil.disk_usage(disk).total + size_after("Enlarge its disk by", action)
     run("mount", "-o", f"remount,size={size}", str(disk))
     assert_recovers(cluster)
 
@@ -460,7 +464,7 @@ def stranded_drain(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = overfill_node_3(options, cleanup)
     action = wait_for_advice(cluster, "disk-full", "`kvctl node drain 3`")
     assert "start another node with `--join`" in action
-    cluster.start(size_mib=2048)
+    cluster.start(size_mib=size_after("Its replicas need", action) // MIB)
     for command in re.findall("`kvctl (.*?)`", action):
         cluster.kvctl(command if command == "moves --wait" else f"{command} --yes")
     assert_recovers(cluster)
@@ -484,6 +488,17 @@ def stranded_rebuild(options: argparse.Namespace, cleanup: ExitStack) -> None:
     name, _, _, environment = node.respawn.args
     node.process = spawn(name, [options.annulus, *kept, *flags.split()], cleanup, environment)
     assert_recovers(cluster)
+
+
+def stranded_needed(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """When another node is lost, the writes that the full node has missed do not overrun its disk."""
+    cluster = overfill_node_3(options, cleanup)
+    other = cluster.nodes[2]
+    other.kill()
+    time.sleep(3 * ROUND_S)
+    other.process = other.respawn()
+    cluster.assert_running()
+    enlarge_as_advised(cluster, "disk-full")
 
 
 def snapshot_room(options: argparse.Namespace, cleanup: ExitStack) -> None:
@@ -544,6 +559,7 @@ PARTS: dict[str, Part] = {
     "stranded-enlarge": stranded_enlarge,
     "stranded-drain": stranded_drain,
     "stranded-rebuild": stranded_rebuild,
+    "stranded-needed": stranded_needed,
     "snapshot-room": snapshot_room,
     "zero-free": zero_free,
 }

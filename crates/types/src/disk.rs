@@ -110,6 +110,12 @@ impl DiskReserve {
     pub fn exhausted(self) -> u64 {
         self.bytes() / 4
     }
+
+    /// A follower that catches up leaves this much, even if its group needs it.
+    #[must_use]
+    pub fn left_by_catching_up(self) -> u64 {
+        self.bytes() / 16
+    }
 }
 
 /// The free space that a node needs in order to receive and install snapshots of `snapshot_bytes` in all.
@@ -131,7 +137,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn thresholds(reserve: DiskReserve) -> [(&'static str, u64); 10] {
+    fn thresholds(reserve: DiskReserve) -> [(&'static str, u64); 11] {
         [
             ("critical", reserve.critical()),
             ("retention", reserve.left_by_retention()),
@@ -143,14 +149,15 @@ mod tests {
             ("snapshot", reserve.left_by_snapshot()),
             ("locks", reserve.left_by_locks()),
             ("exhausted", reserve.exhausted()),
+            ("catching up", reserve.left_by_catching_up()),
         ]
     }
 
     #[test]
     fn default_thresholds_on_a_large_and_on_a_small_disk() {
         for (disk_mib, expected_mib) in [
-            (1 << 20, [2_048, 2_048, 1_760, 1_320, 1_152, 1_024, 880, 512, 293, 220]),
-            (512, [256, 128, 256, 192, 128, 128, 128, 64, 42, 32]),
+            (1 << 20, [2_048, 2_048, 1_760, 1_320, 1_152, 1_024, 880, 512, 293, 220, 55]),
+            (512, [256, 128, 256, 192, 128, 128, 128, 64, 42, 32, 8]),
         ] {
             let found = thresholds(DiskReserve::DEFAULT.on(disk_mib * MIB));
             for ((name, bytes), mib) in found.into_iter().zip(expected_mib) {

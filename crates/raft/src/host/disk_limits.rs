@@ -158,8 +158,8 @@ impl DiskLimits {
 
 /// The entries that a tight disk may receive before it is measured again.
 fn entry_allowance(space: v1::NodeSpace) -> u64 {
-    let floor_bytes = DiskReserve::reported(space.reserve_bytes).exhausted();
-    (space.free_bytes.saturating_sub(floor_bytes) / PACE_DIVISOR).max(1)
+    let floor_bytes = DiskReserve::reported(space.reserve_bytes).left_by_catching_up();
+    space.free_bytes.saturating_sub(floor_bytes) / PACE_DIVISOR
 }
 
 /// The bytes per second that a node's disk may receive.

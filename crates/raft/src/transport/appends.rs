@@ -19,6 +19,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::append_reply::Result as WireAppend;
 use annulus_proto::v1::envelope::Body;
 use annulus_runtime::{OnEnd, Tasks};
+use annulus_types::GroupId;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -100,8 +101,8 @@ impl Appends {
             return false;
         }
         let bytes = wire.entries.iter().map(|entry| entry.payload.len() as u64).sum();
-        // A full group needs this replica for its deletions, and its leader paces them.
-        limits.is_group_short.load(Ordering::Relaxed) || self.allowance.take(bytes)
+        let is_group_short = limits.is_group_short.load(Ordering::Relaxed);
+        !needs_allowance(group.id(), is_group_short, wire) || self.allowance.take(bytes)
     }
 
     /// Rejects an append that did not fit the budget, once a retry would fit. After an earlier rejection, the leader
@@ -167,6 +168,14 @@ impl Appends {
     }
 }
 
+/// The manager's few entries must not wait behind data. A full group needs this replica for the deletions that its
+/// leader paces, but nothing paces a backlog of committed entries.
+fn needs_allowance(group: GroupId, is_group_short: bool, wire: &v1::AppendRequest) -> bool {
+    let last_index = wire.entries.last().and_then(|entry| entry.id).map(|id| id.index);
+    let is_backlog = last_index <= wire.commit.map(|id| id.index);
+    group != GroupId::MANAGER && (is_backlog || !is_group_short)
+}
+
 /// `is_first` says that no earlier append of the stream is unanswered.
 async fn append(group: &Group, request: AppendRequest, is_first: bool) -> Body {
     let vote = wal_vote(&request.vote);
@@ -186,4 +195,21 @@ async fn append(group: &Group, request: AppendRequest, is_first: bool) -> Body {
     };
     group.replica.promises.record_leader_contact(vote);
     append_reply(result)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_manager_and_new_entries_of_a_full_group_need_no_allowance() {
+        let id = |index| Some(v1::LogId { index, ..Default::default() });
+        let entries = vec![v1::LogEntry { id: id(8), ..Default::default() }];
+        let new = v1::AppendRequest { entries, commit: id(7), ..Default::default() };
+        let backlog = v1::AppendRequest { commit: id(8), ..new.clone() };
+        assert!(needs_allowance(GroupId(5), false, &new));
+        assert!(needs_allowance(GroupId(5), true, &backlog));
+        assert!(!needs_allowance(GroupId(5), true, &new));
+        assert!(!needs_allowance(GroupId::MANAGER, false, &backlog));
+    }
 }

@@ -90,8 +90,8 @@ async fn node_with_a_full_disk_rejects_log_entries_and_gives_up_leadership() {
 #[tokio::test(start_paused = true)]
 async fn lone_tight_follower_accepts_only_the_entries_that_fit_until_its_next_measurement() {
     let cluster = Box::pin(TestCluster::new(3, 101, Weakened::default())).await;
-    // This leaves 150,000 bytes above a quarter of the reserve, of which a sixth may be taken.
-    let space = v1::NodeSpace { free_bytes: 400_000, reserve_bytes: 1_000_000, is_full: true };
+    // This leaves 150,000 bytes above a sixteenth of the reserve, of which a sixth may be taken.
+    let space = v1::NodeSpace { free_bytes: 212_500, reserve_bytes: 1_000_000, is_full: true };
     cluster.host(2).options().own.set_space(space);
     cluster.host(2).set_disk_space(DiskSpace::Reserve);
     let name = "x".repeat(10_000);
@@ -102,6 +102,28 @@ async fn lone_tight_follower_accepts_only_the_entries_that_fit_until_its_next_me
     assert_eq!(cluster.register(2, &name), Some(3));
     cluster.host(2).set_disk_space(DiskSpace::Reserve);
     until("node 2 has caught up", || cluster.everyone_holds(&name, 10)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_follower_takes_no_unpaced_backlog_when_its_group_comes_to_need_it() {
+    let mut cluster = Box::pin(TestCluster::new(3, 102, Weakened::default())).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("all nodes are up");
+    until("all have the write", || cluster.everyone_holds("x", 1)).await;
+    let space = v1::NodeSpace { free_bytes: 60_000, reserve_bytes: 1_000_000, is_full: true };
+    cluster.host(3).options().own.set_space(space);
+    cluster.host(3).set_disk_space(DiskSpace::None);
+    until("node 3 rejects entries", || cluster.group(3).has_full_disk()).await;
+    cluster.propose(1, "x", 2, TIMEOUT).await.expect("two nodes are a majority");
+    cluster.stop(2, Crash::Kill).await;
+    until("the group needs node 3", || !cluster.group(3).has_full_disk()).await;
+    pass(ms(2_000)).await;
+    assert_eq!(cluster.register(3, "x"), Some(1));
+    cluster.host(3).options().own.set_space(v1::NodeSpace { free_bytes: 100_000, ..space });
+    until("node 3 catches up once it has room", || {
+        cluster.host(3).set_disk_space(DiskSpace::None);
+        cluster.register(3, "x") == Some(2)
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
