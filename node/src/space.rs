@@ -233,7 +233,7 @@ mod tests {
                 let reserve = reserve_for(memory, segment_bytes).on(disk_bytes);
                 let optional_work = [
                     reserve.bytes(),
-                    reserve.left_by_backup(),
+                    reserve.with_margin(),
                     reserve.left_by_rewrite(),
                     reserve.left_by_retention(),
                     reserve.critical(),
@@ -244,6 +244,7 @@ mod tests {
                     reserve.left_by_locks(),
                     reserve.left_by_snapshot(),
                     reserve.bytes(),
+                    reserve.left_by_backup(),
                     reserve.urgent(),
                     reserve.tight(),
                 ];

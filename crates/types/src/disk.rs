@@ -54,7 +54,7 @@ impl DiskReserve {
     /// Below this, the finding `low-disk-space` is critical, and a scale-in must leave as much.
     #[must_use]
     pub fn critical(self) -> u64 {
-        2 * self.left_by_backup()
+        2 * self.with_margin()
     }
 
     /// The log does not retain entries for a lagging replica in this space.
@@ -78,12 +78,18 @@ impl DiskReserve {
     /// The engine plans its compactions as if the node refused new data at this point.
     #[must_use]
     pub fn left_by_rewrite(self) -> u64 {
-        (self.left_by_backup() + self.left_by_backup() / 8).min(self.max_bytes)
+        (self.with_margin() + self.with_margin() / 8).min(self.max_bytes)
     }
 
-    /// The files of a backup leave this much, so that they stop no writes. So must a higher replication factor.
+    /// The files of a backup leave this much, so that they stop no writes, even on a small disk.
     #[must_use]
     pub fn left_by_backup(self) -> u64 {
+        self.bytes() + MARGIN_BYTES.min(self.bytes() / 4)
+    }
+
+    /// The reserve and as much of its margin as the disk allows. A higher replication factor must leave this much.
+    #[must_use]
+    pub fn with_margin(self) -> u64 {
         (self.wanted_bytes + MARGIN_BYTES).min(self.max_bytes)
     }
 
@@ -96,7 +102,7 @@ impl DiskReserve {
     /// The files of a snapshot leave this much to the log and the engine.
     #[must_use]
     pub fn left_by_snapshot(self) -> u64 {
-        self.left_by_backup() / 2
+        self.with_margin() / 2
     }
 
     /// Below this, a full group refuses leases and locks too. Half of the reserve may be gone when its refusals begin.
@@ -157,7 +163,7 @@ mod tests {
     fn default_thresholds_on_a_large_and_on_a_small_disk() {
         for (disk_mib, expected_mib) in [
             (1 << 20, [2_048, 2_048, 1_760, 1_320, 1_152, 1_024, 880, 512, 293, 220, 55]),
-            (512, [256, 128, 256, 192, 128, 128, 128, 64, 42, 32, 8]),
+            (512, [256, 128, 256, 192, 128, 160, 128, 64, 42, 32, 8]),
         ] {
             let found = thresholds(DiskReserve::DEFAULT.on(disk_mib * MIB));
             for ((name, bytes), mib) in found.into_iter().zip(expected_mib) {

@@ -275,7 +275,11 @@ fn unprepared(
     }
     let (plural, groups) = (if groups.len() == 1 { "" } else { "s" }, list(groups.iter()));
     let leaderless = format!("no leader is available for group{plural} {groups}");
-    let reasons: Vec<_> = std::iter::once(leaderless).chain(failures.iter().map(reason)).collect();
+    let mut reasons: Vec<_> = failures.iter().map(reason).collect();
+    // A leader that lacks disk space does not prepare either. Only the text shows that cause.
+    if !reasons.iter().any(|reason| reason.contains("free up space")) {
+        reasons.insert(0, leaderless);
+    }
     Error::not_ready(reasons.join("; "))
 }
 
@@ -345,6 +349,13 @@ mod tests {
         assert_eq!(
             unprepared(BackupAction::Prepare, &groups, &failures),
             Error::not_ready(reasons)
+        );
+
+        let full =
+            BTreeMap::from([(NodeId(1), Error::not_ready("free up space or enlarge the disk"))]);
+        assert_eq!(
+            unprepared(BackupAction::Prepare, &groups, &full),
+            Error::not_ready("node 1: free up space or enlarge the disk")
         );
 
         failures.insert(NodeId(4), Error::refused(ErrorKind::Unimplemented));

@@ -1,7 +1,7 @@
 //! The error of a backup for which a node lacks disk space.
 //!
-//! `DiskFull` cannot carry a node or a size. A node therefore refuses with `NotReady`, and the coordinator reports that
-//! node's groups as leaderless. Only the text shows the cause, so it is used to word the error, and for nothing else.
+//! `DiskFull` cannot carry a node or a size. A node therefore refuses with `NotReady`, and an older coordinator reports
+//! that node's groups as leaderless. Only the text shows the cause, so it is used only to word the error.
 
 use annulus_client::{Error, ErrorKind};
 

@@ -181,7 +181,7 @@ fn check_room(
         if added == 0 {
             continue;
         }
-        let reserve = reserve.left_by_backup();
+        let reserve = reserve.with_margin();
         if free < added + reserve {
             let [added, reserve, free] = [added, reserve, free].map(human_bytes);
             let message = format!(
