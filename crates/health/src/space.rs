@@ -10,7 +10,7 @@ use annulus_text::units::human_bytes;
 
 use crate::cluster::Cluster;
 use crate::finding::{Advice, Finding};
-use crate::sample::Sample;
+use crate::sample::{Sample, placement_of};
 use crate::shortage::{ADD_SPACE, Purpose};
 use crate::text::{join_with_and, name_nodes, shell_quote};
 
@@ -48,12 +48,18 @@ pub fn join_step(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
     let zones: BTreeSet<&str> = receivers.iter().map(|other| other.zone.as_str()).collect();
     let zone = sample.zone(id);
     let keeps_zones = zones.contains(zone) || zones.len() >= sample.replication();
-    if receivers.len() >= sample.replication() && keeps_zones {
-        String::new()
-    } else if zone.is_empty() {
-        "start another node with `--join`, then ".to_owned()
+    // Every node holds all data until there are more nodes than the replication factor.
+    let factor = placement_of(&sample.status).map_or(0, |settings| settings.replication as usize);
+    let missing = (factor + 1).saturating_sub(sample.members().filter(|it| it.storage).count());
+    if missing == 0 && receivers.len() >= sample.replication() && keeps_zones {
+        return String::new();
+    }
+    let nodes =
+        if missing > 1 { format!("{missing} more nodes") } else { "another node".to_owned() };
+    if zone.is_empty() {
+        format!("start {nodes} with `--join`, then ")
     } else {
-        format!("start another node with `--join` and `--zone={}`, then ", shell_quote(zone))
+        format!("start {nodes} with `--join` and `--zone={}`, then ", shell_quote(zone))
     }
 }
 
@@ -66,6 +72,12 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
     };
     let receivers = receivers(sample, cluster, id);
     let join = join_step(sample, cluster, id);
+    if cluster.nodes().iter().any(|node| node.id == id && node.state == "draining") {
+        return format!(
+            "{enlarge} To do without the node, {join}run `kvctl moves --wait`, and finish its drain with \
+                `kvctl node remove {id}`."
+        );
+    }
     // If the others form a majority, they continue without the full node.
     let delete = if 2 * receivers.len() > sample.replication() && sample.replication() > 1 {
         "Deleting keys frees space too, unless the node has fallen too far behind to receive the deletions."

@@ -106,3 +106,37 @@ fn deletions_are_promised_to_help_only_if_no_majority_continues_without_the_node
         assert_eq!(action.contains("fallen too far behind"), may_fall_behind, "{action}");
     }
 }
+
+fn action_for_full_node_1(nodes: u32, plant: impl Fn(&mut Sample)) -> String {
+    let evidence = evidence(nodes, |sample| {
+        sample.status.nodes[0].is_disk_full = Some(true);
+        sample.status.nodes[0].placement =
+            Some(v1::PlacementSettings { replication: 3, ..Default::default() });
+        plant(sample);
+    });
+    let findings = diagnose(&evidence).unwrap().findings;
+    findings.into_iter().find(|found| found.check == "disk-full").unwrap().action
+}
+
+#[test]
+fn full_node_needs_more_nodes_than_the_replication_factor() {
+    for (stores, step) in
+        [(1, "start 3 more nodes"), (2, "start 2 more nodes"), (3, "start another node")]
+    {
+        let action = action_for_full_node_1(3, |sample| {
+            let nodes = &mut sample.status.table.as_mut().unwrap().nodes;
+            nodes.iter_mut().for_each(|info| info.storage = info.id <= stores);
+        });
+        assert!(action.contains(step), "{stores} nodes: {action}");
+    }
+}
+
+#[test]
+fn full_node_that_is_being_drained_is_to_be_removed() {
+    let action = action_for_full_node_1(4, |sample| {
+        let state = v1::NodeState::Up.into();
+        let drained = v1::NodeOverview { node: 1, state, draining: true, ..Default::default() };
+        sample.status.overview.as_mut().unwrap().nodes = vec![drained];
+    });
+    assert!(action.contains("`kvctl node remove 1`") && !action.contains("weight"), "{action}");
+}
