@@ -16,6 +16,9 @@ use crate::entry::{OPERATION_OVERHEAD, Operation};
 use crate::overload::Entries;
 use crate::proposal::Answer;
 
+/// Operations up to this size may use the last of the shared budget.
+const MAX_SMALL_BYTES: usize = 512;
+
 pub(super) struct QueuedOperation {
     pub(super) operation: Operation,
     /// When the operation arrived and when it times out, on the monotonic clock.
@@ -120,10 +123,13 @@ impl Queue {
     pub(super) fn is_full(&self, more: usize) -> bool {
         // A group may queue no more than what remains free of the shared budget, so that a stuck group cannot starve
         // the others. An empty queue is exempt.
-        let is_crowded = || self.bytes + more > self.queue_budget.left();
+        let left = self.queue_budget.left();
+        // Large operations leave some room, so that a bulk load does not keep out the renewals of leases.
+        let headroom = if more > MAX_SMALL_BYTES { more.max(left / 8) } else { 0 };
+        let is_crowded = self.bytes + more + headroom > left;
         self.waiting.len() >= GROUP_QUEUE_OPERATIONS
             || self.bytes + more > GROUP_QUEUE_BYTES
-            || (!self.waiting.is_empty() && is_crowded())
+            || (!self.waiting.is_empty() && is_crowded)
     }
 
     fn add(&mut self, next: &QueuedOperation) {
@@ -258,19 +264,31 @@ impl Queue {
 mod tests {
     use super::*;
 
+    fn operation_of(bytes: usize) -> QueuedOperation {
+        QueuedOperation {
+            operation: Operation { shard: ShardId(1), body: vec![0; bytes].into() },
+            queued_us: 0,
+            deadline_us: u64::MAX,
+            is_sheddable: false,
+            answer: Answer::to_caller().0,
+        }
+    }
+
+    #[test]
+    fn large_operations_leave_room_for_small_ones() {
+        for bytes in [4 << 10, 64 << 10, 100_000, 1_000_000] {
+            let mut queue = Queue::new(Arc::new(QueueBudget::new(8 << 20)));
+            while !queue.is_full(operation_of(bytes).size()) {
+                queue.push(operation_of(bytes));
+            }
+            assert!(queue.bytes > 3 << 20 && !queue.is_full(100), "values of {bytes} bytes");
+        }
+    }
+
     #[test]
     fn queues_of_all_groups_share_one_byte_budget_and_release_their_part() {
         let queue_budget = Arc::new(QueueBudget::new(10 * (1 + OPERATION_OVERHEAD)));
-        let waiting = || {
-            let operation = Operation { shard: ShardId(1), body: Bytes::from_static(b"x") };
-            QueuedOperation {
-                operation,
-                queued_us: 0,
-                deadline_us: u64::MAX,
-                is_sheddable: false,
-                answer: Answer::to_caller().0,
-            }
-        };
+        let waiting = || operation_of(1);
         let size = waiting().size();
         let (mut busy, mut other) =
             (Queue::new(Arc::clone(&queue_budget)), Queue::new(Arc::clone(&queue_budget)));
