@@ -139,12 +139,14 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
     let mut level = DiskSpace::Ample;
     // The level by free space alone, so that its hysteresis does not prolong a limit that came from the engine.
     let mut free_level = DiskSpace::Ample;
+    let mut in_force = DiskSpace::Ample;
     let at_start = *local.space.lock();
     if let Some(space) = at_start {
         host.options().own.set_space(space);
         host.set_disk_reserve(space.reserve_bytes);
         // Otherwise the first writes could use up the space of a released ballast.
-        host.set_disk_space(classify(level, space.free_bytes, space.reserve_bytes));
+        in_force = classify(level, space.free_bytes, space.reserve_bytes);
+        host.set_disk_space(in_force);
     }
     // The replicas are still opening, so their memberships are not known yet.
     tokio::time::sleep(CHECK_INTERVAL).await;
@@ -166,7 +168,7 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
         };
         let Ok(Ok((space, compaction_bytes))) = local.env.blocking.run(read).await else {
             // The last measurement still holds. Without this, a tight node would stop accepting entries.
-            host.set_disk_space(level);
+            host.set_disk_space(in_force);
             continue;
         };
         let reserve_bytes = reserve(&local.options).on(space.total).bytes();
@@ -185,6 +187,7 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
             log_level_change(now, space.free, stats.is_compaction_deferred);
         }
         level = now;
+        in_force = now;
         if !stats.is_compaction_deferred {
             grow_ballast(&local, space, stats.bytes).await;
         }

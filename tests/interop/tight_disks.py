@@ -495,7 +495,9 @@ def stranded_needed(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = overfill_node_3(options, cleanup)
     other = cluster.nodes[2]
     other.kill()
-    time.sleep(3 * ROUND_S)
+    cluster.wait("the loss of node 2", lambda: "node-down" in cluster.doctor())
+    # An unpaced backlog would fill the disk within this time.
+    time.sleep(2 * ROUND_S)
     other.process = other.respawn()
     cluster.assert_running()
     enlarge_as_advised(cluster, "disk-full")

@@ -60,13 +60,17 @@ impl<'a> StrandedNode<'a> {
     ) -> Option<Self> {
         let space = sample.space(id)?;
         let measured = sample.measured(id)?;
-        let rejects_entries = if measured.disk_reserve_bytes > 0 {
+        let lags = cluster.catching_up().any(|node| node == id);
+        let rejects_entries = if lags && space.free < space.reserve.left_by_catching_up() {
+            // It refuses the entries that it has missed, even if its groups need it.
+            true
+        } else if measured.disk_reserve_bytes > 0 {
             // The manager's group can do without a node that the data groups need.
             let mut of_data = measured.replicas.iter().filter(|it| it.group != GroupId::MANAGER.0);
             of_data.any(|replica| replica.rejects_entries)
         } else {
             // An older release does not say so. It accepts entries while its groups need it, and then does not lag.
-            space.free < space.reserve.exhausted() && cluster.catching_up().any(|node| node == id)
+            space.free < space.reserve.exhausted() && lags
         };
         // A node above its reserve rejects entries only until it has applied the earlier ones.
         let rejects_entries = rejects_entries && status.is_disk_full();
@@ -122,7 +126,7 @@ impl<'a> StrandedNode<'a> {
         }
         format!(
             "Do not empty its data directory, because a rebuild would not fit on this disk. To do without the node, \
-                {}run `kvctl node drain {id}` and `kvctl moves --wait`. Its replicas need {} of free space elsewhere.",
+                {}run `kvctl node drain {id}` and `kvctl moves --wait`. Its replicas need {} on an empty disk elsewhere.",
             join_step(sample, cluster, id),
             human_bytes(with_larger_reserve(needed_bytes))
         )

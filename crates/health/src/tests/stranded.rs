@@ -115,3 +115,15 @@ fn node_that_rejects_only_the_managers_entries_still_receives_deletions() {
     });
     assert!(advice.contains("Deleting keys"), "{advice}");
 }
+
+#[test]
+fn node_that_its_groups_need_is_stranded_once_it_has_no_room_to_catch_up() {
+    for (free_bytes, is_stranded) in [(GIB / 8, false), (GIB / 32, true)] {
+        let advice = action("disk-full", |sample| {
+            strand(sample, 40);
+            sample.diagnostics.nodes[2].replicas[0].rejects_entries = false;
+            sample.status.nodes[2].disk_free_bytes = free_bytes;
+        });
+        assert_eq!(advice.contains("deletions do not reach it"), is_stranded, "{advice}");
+    }
+}

@@ -168,10 +168,11 @@ async fn at_most_two_cuts_have_views_and_exported_cuts_have_none() {
 #[tokio::test(start_paused = true)]
 async fn leader_does_not_prepare_a_cut_that_would_use_its_disk_reserve() {
     let cluster = cluster_with_a_write(310, Weakened::default()).await;
-    cluster.disk(1).set_space(200 << 20, 1 << 30);
+    // The reserve is 256 MiB, and its margin 64 MiB.
+    cluster.disk(1).set_space(300 << 20, 1 << 30);
     let error = cluster.host(1).cuts().prepare(&BTreeMap::new()).await.unwrap_err();
     assert!(error.to_string().contains("the backup needs"), "{error}");
-    cluster.disk(1).set_space(300 << 20, 1 << 30);
+    cluster.disk(1).set_space(340 << 20, 1 << 30);
     assert_eq!(cluster.host(1).cuts().prepare(&BTreeMap::new()).await, Ok(vec![GROUP]));
 }
 

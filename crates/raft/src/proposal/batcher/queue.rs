@@ -125,7 +125,7 @@ impl Queue {
         // the others. An empty queue is exempt.
         let left = self.queue_budget.left();
         // Large operations leave some room, so that a bulk load does not keep out the renewals of leases.
-        let headroom = if more > MAX_SMALL_BYTES { more.max(left / 8) } else { 0 };
+        let headroom = if more > MAX_SMALL_BYTES { more + left / 16 } else { 0 };
         let is_crowded = self.bytes + more + headroom > left;
         self.waiting.len() >= GROUP_QUEUE_OPERATIONS
             || self.bytes + more > GROUP_QUEUE_BYTES
@@ -276,12 +276,12 @@ mod tests {
 
     #[test]
     fn large_operations_leave_room_for_small_ones() {
-        for bytes in [4 << 10, 64 << 10, 100_000, 1_000_000] {
+        for bytes in [4 << 10, 64 << 10, 100_000, (1 << 20) - OPERATION_OVERHEAD] {
             let mut queue = Queue::new(Arc::new(QueueBudget::new(8 << 20)));
             while !queue.is_full(operation_of(bytes).size()) {
                 queue.push(operation_of(bytes));
             }
-            assert!(queue.bytes > 3 << 20 && !queue.is_full(100), "values of {bytes} bytes");
+            assert!(queue.bytes >= 3 << 20 && !queue.is_full(100), "values of {bytes} bytes");
         }
     }
 
