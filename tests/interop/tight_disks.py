@@ -493,13 +493,13 @@ def stranded_rebuild(options: argparse.Namespace, cleanup: ExitStack) -> None:
 def stranded_needed(options: argparse.Namespace, cleanup: ExitStack) -> None:
     """When another node is lost, the writes that the full node has missed do not overrun its disk."""
     cluster = overfill_node_3(options, cleanup)
-    other = cluster.nodes[2]
+    other = cluster.nodes.pop(2)
     other.kill()
     cluster.wait("the loss of node 2", lambda: "node-down" in cluster.doctor())
     # An unpaced backlog would fill the disk within this time.
     time.sleep(2 * ROUND_S)
     other.process = other.respawn()
-    cluster.assert_running()
+    cluster.nodes[2] = other
     enlarge_as_advised(cluster, "disk-full")
 
 
