@@ -29,6 +29,9 @@ use crate::metrics::syncs::SyncMeter;
 const MIN_THROTTLE_PERIOD: Duration = Duration::from_secs(60);
 /// How long a sender's request to hurry lasts. The sender repeats it twice a second.
 const HURRY_PERIOD: Duration = Duration::from_secs(3);
+/// A chunk that is no later than this keeps its place in the schedule. Timers and disk reads would otherwise cost a part
+/// of the rate.
+const MAX_LATENESS: Duration = Duration::from_millis(5);
 /// While the log stalls, the rate is divided by this number, but not to less than the minimum in bytes per second.
 const YIELD_DIVISOR: u64 = 4;
 const MIN_YIELDING_RATE: u64 = 8 << 20;
@@ -175,9 +178,9 @@ impl Throttle {
     fn reserve(&self, bytes: u64) -> Duration {
         let rate = self.current_rate();
         let (now, mut used_until) = (Instant::now(), self.used_until.lock());
-        let turn = used_until.map_or(now, |until| until.max(now));
+        let turn = used_until.filter(|until| now <= *until + MAX_LATENESS).unwrap_or(now);
         *used_until = Some(turn + Duration::from_micros(bytes * 1_000_000 / rate));
-        turn - now
+        turn.saturating_duration_since(now)
     }
 }
 
@@ -229,6 +232,16 @@ mod tests {
         throttle.set_log_long(false);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(throttle.current_rate(), 64 << 20, "the writes have stopped");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_delays_between_chunks_do_not_lower_the_rate() {
+        let (throttle, started) = (Throttle::new(1_000_000), Instant::now());
+        for _ in 0..100 {
+            step(&throttle, 10, throttle.begin()).await;
+            sleep(Duration::from_millis(4)).await;
+        }
+        assert_eq!(started.elapsed().as_millis() / 10, 100);
     }
 
     #[tokio::test(start_paused = true)]
