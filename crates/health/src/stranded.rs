@@ -60,8 +60,8 @@ impl<'a> StrandedNode<'a> {
     ) -> Option<Self> {
         let space = sample.space(id)?;
         let measured = sample.measured(id)?;
-        let lags = cluster.catching_up().any(|node| node == id);
-        let rejects_entries = if lags && space.free < space.reserve.left_by_catching_up() {
+        let has_no_room = space.free < space.reserve.left_by_catching_up();
+        let rejects_entries = if has_no_room && cluster.lacks_data_entries(id) {
             // It refuses the entries that it has missed, even if its groups need it.
             true
         } else if measured.disk_reserve_bytes > 0 {
@@ -70,7 +70,7 @@ impl<'a> StrandedNode<'a> {
             of_data.any(|replica| replica.rejects_entries)
         } else {
             // An older release does not say so. It accepts entries while its groups need it, and then does not lag.
-            space.free < space.reserve.exhausted() && lags
+            space.free < space.reserve.exhausted() && cluster.catching_up().any(|node| node == id)
         };
         // A node above its reserve rejects entries only until it has applied the earlier ones.
         let rejects_entries = rejects_entries && status.is_disk_full();

@@ -17,6 +17,7 @@ fn strand(sample: &mut Sample, group_gib: u64) {
             replica.set_role(if node == leader { v1::Role::Leader } else { v1::Role::Follower });
             if node == 3 {
                 replica.applied_index = 0;
+                replica.last_index = 0;
             }
         }
     }
@@ -100,6 +101,8 @@ fn node_of_an_older_release_is_judged_by_the_default_reserve() {
         let advice = action("disk-full", |sample| {
             strand(sample, 10);
             sample.status.nodes[2].disk_free_bytes = free_bytes;
+            let replicas = sample.status.nodes[2].replicas.iter_mut();
+            replicas.filter(|it| it.group != 0).for_each(|it| it.last_index = last_index);
             sample.diagnostics.nodes[2].disk_reserve_bytes = 0;
             sample.diagnostics.nodes[2].replicas.clear();
         });
@@ -118,7 +121,10 @@ fn node_that_rejects_only_the_managers_entries_still_receives_deletions() {
 
 #[test]
 fn node_that_its_groups_need_is_stranded_once_it_has_no_room_to_catch_up() {
-    for (free_bytes, is_stranded) in [(GIB / 8, false), (GIB / 32, true)] {
+    // In the last case, the node has the entries and has only to apply them.
+    for (free_bytes, last_index, is_stranded) in
+        [(GIB / 8, 0, false), (GIB / 32, 0, true), (GIB / 32, 1 << 20, false)]
+    {
         let advice = action("disk-full", |sample| {
             strand(sample, 40);
             sample.diagnostics.nodes[2].replicas[0].rejects_entries = false;

@@ -2,7 +2,7 @@
 //!
 //! A snapshot has three steps: export, transfer and installation. Each works in chunks, and all steps on a node share
 //! one rate. A transfer pays for all of its bytes, and the two local steps for a quarter each, so a copy takes 1.5
-//! times its size divided by the rate. Idle time earns no credit, so there are no bursts.
+//! times its size divided by the rate. Idle time earns no credit beyond a few milliseconds, so there are no bursts.
 //!
 //! Writes wait for the log, which shares the disk with snapshots. The rate therefore drops to a quarter while the syncs
 //! of a busy log stall. An idle node, or one whose disk keeps up, uses the whole rate.
