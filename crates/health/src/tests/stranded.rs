@@ -101,8 +101,6 @@ fn node_of_an_older_release_is_judged_by_the_default_reserve() {
         let advice = action("disk-full", |sample| {
             strand(sample, 10);
             sample.status.nodes[2].disk_free_bytes = free_bytes;
-            let replicas = sample.status.nodes[2].replicas.iter_mut();
-            replicas.filter(|it| it.group != 0).for_each(|it| it.last_index = last_index);
             sample.diagnostics.nodes[2].disk_reserve_bytes = 0;
             sample.diagnostics.nodes[2].replicas.clear();
         });
@@ -129,6 +127,8 @@ fn node_that_its_groups_need_is_stranded_once_it_has_no_room_to_catch_up() {
             strand(sample, 40);
             sample.diagnostics.nodes[2].replicas[0].rejects_entries = false;
             sample.status.nodes[2].disk_free_bytes = free_bytes;
+            let replicas = sample.status.nodes[2].replicas.iter_mut();
+            replicas.filter(|it| it.group != 0).for_each(|it| it.last_index = last_index);
         });
         assert_eq!(advice.contains("deletions do not reach it"), is_stranded, "{advice}");
     }
