@@ -492,7 +492,13 @@ def stranded_rebuild(options: argparse.Namespace, cleanup: ExitStack) -> None:
 
 def stranded_needed(options: argparse.Namespace, cleanup: ExitStack) -> None:
     """When another node is lost, the writes that the full node has missed do not overrun its disk."""
-    cluster = overfill_node_3(options, cleanup)
+    cluster = with_small_node_3(options, cleanup)
+    cluster.nodes[3].add_space(-200 * MIB)
+    while "rejects log entries" not in cluster.doctor().get("disk-full", {}).get("action", ""):
+        cluster.assert_running()
+        cluster.load(32)
+    # The leaders' logs retain this much, so the node needs no snapshot.
+    cluster.load(64)
     other = cluster.nodes.pop(2)
     other.kill()
     cluster.wait("the loss of node 2", lambda: "node-down" in cluster.doctor())
