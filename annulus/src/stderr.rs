@@ -26,8 +26,8 @@ pub(crate) fn queue() -> &'static LineQueue {
 /// Starts the queue's thread unless it runs already. [`queue`] would panic if that thread were refused.
 pub(crate) fn start() -> io::Result<()> {
     if QUEUE.get().is_none() {
-        // The trace exporter starts two more, and a probe may count against the limit for a moment after its exit.
-        threads::check_available(4)?;
+        // The trace exporter starts two more.
+        threads::check_available(3)?;
         queue();
     }
     Ok(())

@@ -7,6 +7,7 @@
 //! or more of allocator pages.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{self, JoinHandle};
@@ -24,6 +25,9 @@ const RESERVE_THREADS: usize = 4;
 const KEEP_ALIVE: Duration = Duration::from_millis(250);
 /// Below [`KEEP_ALIVE`], but above half of it, so that the reserve's own jobs keep no further threads alive.
 const RESERVE_INTERVAL: Duration = Duration::from_millis(150);
+/// How often, and how many times, a check looks whether the kernel has released a probe. A debugger can hold one.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_micros(100);
+const MAX_RELEASE_POLLS: usize = 20_000;
 
 /// Explains the error of a refused thread, which by itself says only "Resource temporarily unavailable".
 #[must_use]
@@ -36,7 +40,10 @@ pub fn refused(error: &io::Error) -> io::Error {
 ///
 /// # Errors
 /// Fails if the operating system refuses the thread.
-pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+pub fn spawn<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
     thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|error| refused(&error))
 }
 
@@ -62,13 +69,34 @@ pub fn check_available(count: usize) -> io::Result<()> {
     let mut probes = Vec::new();
     for _ in 0..count {
         let gate = Arc::clone(&gate);
-        probes.push(spawn("probe", move || drop(gate.read()))?);
+        probes.push(spawn("probe", move || {
+            drop(gate.read());
+            own_task_dir()
+        })?);
     }
     drop(closed);
     for probe in probes {
-        probe.join().expect("a probe only waits");
+        if let Some(task_dir) = probe.join().expect("a probe only waits") {
+            wait_for_release(&task_dir);
+        }
     }
     Ok(())
+}
+
+/// The calling thread's directory in `/proc`, on a system that has one.
+fn own_task_dir() -> Option<PathBuf> {
+    let task = std::fs::read_link("/proc/thread-self").ok()?;
+    Some(Path::new("/proc").join(task))
+}
+
+/// Waits until a joined thread no longer counts against the limit. Linux wakes its joiner before it releases it.
+fn wait_for_release(task_dir: &Path) {
+    for _ in 0..MAX_RELEASE_POLLS {
+        if !task_dir.exists() {
+            return;
+        }
+        thread::sleep(RELEASE_POLL_INTERVAL);
+    }
 }
 
 /// Builds a multi-threaded runtime on which `spawn_blocking` and `block_in_place` survive a refused thread.
