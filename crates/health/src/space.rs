@@ -50,7 +50,8 @@ pub fn join_step(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
     let keeps_zones = zones.contains(zone) || zones.len() >= sample.replication();
     // Every node holds all data until there are more nodes than the replication factor.
     let factor = placement_of(&sample.status).map_or(0, |settings| settings.replication as usize);
-    let missing = (factor + 1).saturating_sub(sample.members().filter(|it| it.storage).count());
+    let storage_nodes = sample.members().filter(|member| member.storage).count();
+    let missing = (factor + 1).saturating_sub(storage_nodes);
     if missing == 0 && receivers.len() >= sample.replication() && keeps_zones {
         return String::new();
     }

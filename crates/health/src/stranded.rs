@@ -66,8 +66,8 @@ impl<'a> StrandedNode<'a> {
             true
         } else if measured.disk_reserve_bytes > 0 {
             // The manager's group can do without a node that the data groups need.
-            let mut of_data = measured.replicas.iter().filter(|it| it.group != GroupId::MANAGER.0);
-            of_data.any(|replica| replica.rejects_entries)
+            let mut replicas = measured.replicas.iter();
+            replicas.any(|replica| replica.group != GroupId::MANAGER.0 && replica.rejects_entries)
         } else {
             // An older release does not say so. It accepts entries while its groups need it, and then does not lag.
             space.free < space.reserve.exhausted() && cluster.catching_up().any(|node| node == id)

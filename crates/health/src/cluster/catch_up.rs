@@ -79,12 +79,16 @@ impl<'a> Cluster<'a> {
 
     /// Whether the log of a data group's voter on `node` ends below the baseline.
     pub(crate) fn lacks_data_entries(&self, node: u32) -> bool {
-        self.table.groups.iter().any(|group| {
+        for group in &self.table.groups {
             let target = self.baseline.0.get(&group.id).copied().unwrap_or(0);
-            let voters = group.members.iter().filter(|it| it.node == node && !it.learner);
-            let mut replicas = voters.filter_map(|it| self.running(group.id, it));
-            replicas.any(|it| it.last_index.max(it.applied_index) < target)
-        })
+            let voter = group.members.iter().find(|member| member.node == node && !member.learner);
+            if let Some(replica) = voter.and_then(|voter| self.running(group.id, voter))
+                && replica.last_index.max(replica.applied_index) < target
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// The groups that could become unavailable without `node`, while the disks of the nodes in `hung` hang. Fails with

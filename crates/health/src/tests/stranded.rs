@@ -127,8 +127,11 @@ fn node_that_its_groups_need_is_stranded_once_it_has_no_room_to_catch_up() {
             strand(sample, 40);
             sample.diagnostics.nodes[2].replicas[0].rejects_entries = false;
             sample.status.nodes[2].disk_free_bytes = free_bytes;
-            let replicas = sample.status.nodes[2].replicas.iter_mut();
-            replicas.filter(|it| it.group != 0).for_each(|it| it.last_index = last_index);
+            for replica in &mut sample.status.nodes[2].replicas {
+                if replica.group != 0 {
+                    replica.last_index = last_index;
+                }
+            }
         });
         assert_eq!(advice.contains("deletions do not reach it"), is_stranded, "{advice}");
     }
