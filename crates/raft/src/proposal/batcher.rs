@@ -53,8 +53,9 @@ use crate::weaken::{Weaken, Weakened};
 
 /// A queue takes large operations only while the disk's pace empties it in this time, which is within their deadlines.
 const MAX_PACED_WAIT_US: u64 = 500_000;
-/// Smaller operations are exempt, because they renew leases, end transactions and trim the history.
-const MIN_PACED_BYTES: usize = 512;
+/// Operations up to this size renew leases, end transactions and trim the history. They are exempt from the disk's
+/// pace, and may use the last of the queues' shared budget.
+const MAX_SMALL_BYTES: usize = 512;
 /// A shorter queue takes any operation, so that small ones cannot keep out a deletion.
 const MIN_BACKLOG_BYTES: usize = 64 << 10;
 
@@ -184,7 +185,7 @@ impl Batcher {
                     answer,
                 };
                 let (_, queued_bytes) = queue.size();
-                let is_backed_up = next.size() >= MIN_PACED_BYTES
+                let is_backed_up = next.size() > MAX_SMALL_BYTES
                     && queued_bytes >= MIN_BACKLOG_BYTES
                     && self.replica.disk_limits.pace_us(queued_bytes) > MAX_PACED_WAIT_US;
                 // After one rejection the rest are rejected too, so that operations on a key stay in order.

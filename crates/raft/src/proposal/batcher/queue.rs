@@ -12,12 +12,10 @@ use annulus_types::ShardId;
 use annulus_types::limits::{ENTRY_BYTES, GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS};
 use bytes::Bytes;
 
+use super::MAX_SMALL_BYTES;
 use crate::entry::{OPERATION_OVERHEAD, Operation};
 use crate::overload::Entries;
 use crate::proposal::Answer;
-
-/// Operations up to this size may use the last of the shared budget.
-const MAX_SMALL_BYTES: usize = 512;
 
 pub(super) struct QueuedOperation {
     pub(super) operation: Operation,
