@@ -11,6 +11,8 @@ pub const JOURNAL_BYTES: u64 = 64 << 20;
 /// The size of a snapshot's row beyond the user's key and value: two length fields, the fixed part of the key, and the
 /// header of a stored value.
 pub const SNAPSHOT_ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
+/// Ends the refusal of a copy that does not fit. Older releases use the same words, by which a backup knows the cause.
+pub const NO_ROOM_REMEDY: &str = "free up space or enlarge the disk";
 /// Optional work stops this far above the reserve, because writes continue between two checks of the disk.
 const MARGIN_BYTES: u64 = 144 << 20;
 

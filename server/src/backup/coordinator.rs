@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1::{self, BackupAction};
+use annulus_types::disk::NO_ROOM_REMEDY;
 use annulus_types::{Error, ErrorKind, NodeId};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -277,7 +278,7 @@ fn unprepared(
     let leaderless = format!("no leader is available for group{plural} {groups}");
     let mut reasons: Vec<_> = failures.iter().map(reason).collect();
     // A leader that lacks disk space does not prepare either. Only the text shows that cause.
-    if !reasons.iter().any(|reason| reason.contains("free up space")) {
+    if !reasons.iter().any(|reason| reason.contains(NO_ROOM_REMEDY)) {
         reasons.insert(0, leaderless);
     }
     Error::not_ready(reasons.join("; "))

@@ -18,6 +18,7 @@ use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
 use annulus_raft::cut::{Cut, CutFiles, HeldGroups, Hold};
 use annulus_runtime::{OnEnd, Tasks};
+use annulus_types::disk::NO_ROOM_REMEDY;
 use annulus_types::features::TRANSACTION_VERSION;
 use annulus_types::{Error, ErrorKind, GroupId};
 use parking_lot::Mutex;
@@ -315,7 +316,7 @@ impl NodeCopy {
             while !host.is_short_of_disk() {
                 sleep(DISK_CHECK_INTERVAL).await;
             }
-            "the node is low on disk space; free up space or enlarge the disk".to_owned()
+            format!("the node is low on disk space; {NO_ROOM_REMEDY}")
         };
         let reason = tokio::select! {
             biased;

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use annulus_runtime::disk::Space;
 use annulus_runtime::{Blocking, Disk};
-use annulus_types::disk::space_for_copies;
+use annulus_types::disk::{NO_ROOM_REMEDY, space_for_copies};
 use annulus_types::{DiskReserve, GroupId, NodeId};
 use annulus_wal::StreamId;
 use parking_lot::Mutex;
@@ -213,7 +213,7 @@ impl SnapshotStore {
             return Ok(free - needed);
         }
         let message = format!(
-            "the {what} needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
+            "the {what} needs {needed} free bytes in {}, but only {free} are free; {NO_ROOM_REMEDY}",
             self.dir.display()
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, message))

@@ -4,18 +4,17 @@
 //! that node's groups as leaderless. Only the text shows the cause, so it is used only to word the error.
 
 use annulus_client::{Error, ErrorKind};
+use annulus_types::disk::NO_ROOM_REMEDY;
 
 use crate::errors;
 use crate::output::{Answer, Format};
 
-/// A node's advice if it has no space for its copy, whether before or after the cut.
-const REMEDY: &str = "free up space or enlarge the disk";
 const LEADERLESS: &str = "no leader is available";
 
 /// Formats `error` as `DiskFull` if a node's disk is its cause.
 pub fn answer(error: &Error, format: Format) -> Option<Answer> {
     let ErrorKind::NotReady { reason } = &error.kind else { return None };
-    if !reason.contains(REMEDY) {
+    if !reason.contains(NO_ROOM_REMEDY) {
         return None;
     }
     let causes: Vec<_> = reason.split("; ").filter(|part| !part.contains(LEADERLESS)).collect();
