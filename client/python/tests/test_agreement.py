@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import grpc
 import pytest
 from annulus._agreement import Poll
+from annulus._runtime import Threads
 from cluster import PATIENCE, Cluster, Forward, Proxy, proxy_to, start, wait_until
 
 import annulus
@@ -79,6 +80,53 @@ def test_a_single_answer_under_another_name_waits_for_slow_lookups(
         is_hanging = False
         with pytest.raises(annulus.Unavailable, match="different clusters"):
             annulus.connect([stale.endpoint, slow], timeout=4)
+
+
+def test_a_late_single_answer_is_not_accepted_when_a_slow_name_times_out(
+    proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finished = threading.Event()
+
+    def look_up(*_: object) -> list[object]:
+        finished.wait(PATIENCE)
+        return []
+
+    def delay(forward: Forward) -> bytes:
+        finished.wait(PATIENCE)
+        return forward()
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    proxy.rules["Get"] = delay
+    # After a late first answer, the probe has as little time as this, and ends before the poll would look it up.
+    ask = Poll._ask
+    monkeypatch.setattr(Poll, "_ask", lambda poll, address, probe, _: ask(poll, address, probe, 0.1))
+    try:
+        with proxy_to(foreign) as stale, pytest.raises(annulus.Unavailable, match="other names are slow"):
+            annulus.connect([stale.endpoint, proxy.endpoint.replace("127.0.0.1", "localhost")], timeout=2)
+    finally:
+        finished.set()
+
+
+def test_a_lookup_needs_no_thread(proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    finished, start_thread = threading.Event(), Threads.start
+
+    def delay(forward: Forward) -> bytes:
+        finished.wait(PATIENCE)
+        return forward()
+
+    def refuse_lookups(runtime: Threads, work, ended) -> None:
+        if work.__name__ == "resolve":
+            raise RuntimeError("can't start new thread")
+        start_thread(runtime, work, ended)
+
+    proxy.rules["Get"] = delay
+    monkeypatch.setattr(Threads, "start", refuse_lookups)
+    silent = proxy.endpoint.replace("127.0.0.1", "localhost")
+    try:
+        with proxy_to(foreign) as alias, annulus.connect([alias.endpoint, silent], timeout=4) as client:
+            assert client._inner._cluster.id == cluster_id(foreign)
+    finally:
+        finished.set()
 
 
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:

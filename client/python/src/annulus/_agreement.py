@@ -63,8 +63,13 @@ class _Probe:
         self.cluster = b""
         self.is_refused = False
         self.is_resolving = False
+        self.has_timed_out = False
         self.has_ended = False
         self.ended = runtime.signal()
+
+    def is_silent(self) -> bool:
+        """Whether a slow lookup could explain the missing answer, even after a timeout."""
+        return self.is_resolving or self.has_timed_out or not self.has_ended
 
 
 class Poll:
@@ -134,10 +139,11 @@ class Poll:
                 probe.cluster = reply.cluster_id
             except grpc.RpcError as error:
                 failure = from_rpc(error, address)
+                probe.has_timed_out = error.code() == grpc.StatusCode.DEADLINE_EXCEEDED
                 probe.is_refused = isinstance(failure, Unauthenticated | Forbidden)
                 logging.getLogger("annulus").debug("%s names no cluster: %s", address, str(failure))
 
-    def _look_up(self, address: str, probe: _Probe) -> None:
+    async def _look_up(self, address: str, probe: _Probe) -> None:
         """Finds out when the name is resolved, which gRPC does not reveal."""
 
         def end() -> None:
@@ -148,7 +154,12 @@ class Poll:
             await self._runtime.in_thread(partial(_resolve, address))
 
         probe.is_resolving = True
-        self._runtime.start(resolve, end)
+        try:
+            self._runtime.start(resolve, end)
+        except RuntimeError:
+            # No thread can start.
+            await resolve()
+            end()
 
     async def contradiction(self, source: str, table: pb.RoutingTable) -> str | None:
         """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
@@ -173,8 +184,7 @@ class Poll:
             is_unanimous = len(set(answers.values())) == 1
             is_confirmed = is_unanimous and len(answers) > single
             until = self._started + _OTHER_ANSWERS_WAIT_S * scale if is_confirmed else second_until
-            # A probe that times out during its lookup does not show that the endpoint is dead.
-            silent = {address: it for address, it in others.items() if it.is_resolving or not it.has_ended}
+            silent = {address: it for address, it in others.items() if it.is_silent()}
             if len(answers) > 1:
                 silent.clear()
             if any(probe.is_resolving for probe in silent.values()):
@@ -188,7 +198,7 @@ class Poll:
                 awaits_lookups = False
                 second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
                 for address in names:
-                    self._look_up(address, silent[address])
+                    await self._look_up(address, silent[address])
             else:
                 break
 
