@@ -70,7 +70,7 @@ impl<'a> StrandedNode<'a> {
             replicas.any(|replica| replica.group != GroupId::MANAGER.0 && replica.rejects_entries)
         } else {
             // An older release does not say so. It accepts entries while its groups need it, and then does not lag.
-            space.free < space.reserve.exhausted() && cluster.catching_up().any(|node| node == id)
+            space.free < space.reserve.exhausted() && cluster.lacks_data_entries(id)
         };
         // A node above its reserve rejects entries only until it has applied the earlier ones.
         let rejects_entries = rejects_entries && status.is_disk_full();

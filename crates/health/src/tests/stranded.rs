@@ -35,6 +35,15 @@ fn strand(sample: &mut Sample, group_gib: u64) {
         vec![v1::ReplicaLag { group: 1, rejects_entries: true, ..Default::default() }];
 }
 
+/// Sets the end of node 3's log in each data group.
+fn end_data_logs_at(sample: &mut Sample, last_index: u64) {
+    for replica in &mut sample.status.nodes[2].replicas {
+        if replica.group != 0 {
+            replica.last_index = last_index;
+        }
+    }
+}
+
 fn action(check: &str, plant: impl Fn(&mut Sample)) -> String {
     let findings = diagnose(&evidence(3, plant)).unwrap().findings;
     let found = findings.iter().find(|found| found.check == check && found.node == Some(3));
@@ -97,9 +106,13 @@ fn lagging_node_above_its_reserve_is_stranded_only_if_it_has_refused_a_snapshot(
 
 #[test]
 fn node_of_an_older_release_is_judged_by_the_default_reserve() {
-    for (free_bytes, is_stranded) in [(GIB / 8, true), (GIB / 2, false)] {
+    // In the last case, the node lacks only the manager's entries.
+    for (free_bytes, last_index, is_stranded) in
+        [(GIB / 8, 0, true), (GIB / 2, 0, false), (GIB / 8, 1 << 20, false)]
+    {
         let advice = action("disk-full", |sample| {
             strand(sample, 10);
+            end_data_logs_at(sample, last_index);
             sample.status.nodes[2].disk_free_bytes = free_bytes;
             sample.diagnostics.nodes[2].disk_reserve_bytes = 0;
             sample.diagnostics.nodes[2].replicas.clear();
@@ -127,11 +140,7 @@ fn node_that_its_groups_need_is_stranded_once_it_has_no_room_to_catch_up() {
             strand(sample, 40);
             sample.diagnostics.nodes[2].replicas[0].rejects_entries = false;
             sample.status.nodes[2].disk_free_bytes = free_bytes;
-            for replica in &mut sample.status.nodes[2].replicas {
-                if replica.group != 0 {
-                    replica.last_index = last_index;
-                }
-            }
+            end_data_logs_at(sample, last_index);
         });
         assert_eq!(advice.contains("deletions do not reach it"), is_stranded, "{advice}");
     }
