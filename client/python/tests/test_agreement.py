@@ -4,12 +4,12 @@ import asyncio
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import grpc
 import pytest
 from annulus._agreement import Poll
-from annulus._runtime import Threads
+from annulus._runtime import Threads, Work
 from cluster import PATIENCE, Cluster, Forward, Proxy, proxy_to, start, wait_until
 
 import annulus
@@ -107,24 +107,32 @@ def test_a_late_single_answer_is_not_accepted_when_a_slow_name_times_out(
         finished.set()
 
 
-def test_a_lookup_needs_no_thread(proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_single_answer_is_not_accepted_if_a_lookup_gets_no_thread(
+    proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     finished, start_thread = threading.Event(), Threads.start
 
     def delay(forward: Forward) -> bytes:
         finished.wait(PATIENCE)
         return forward()
 
-    def refuse_lookups(runtime: Threads, work, ended) -> None:
-        if work.__name__ == "resolve":
+    def refuse_lookups(runtime: Threads, work: Work, ended: Callable[[], None]) -> None:
+        if any(name in repr(work) for name in ("_look_up", "in_thread")):
             raise RuntimeError("can't start new thread")
         start_thread(runtime, work, ended)
 
+    async def connect_async(endpoints: list[str]) -> None:
+        await annulus.aio.connect(endpoints, timeout=2)
+
     proxy.rules["Get"] = delay
     monkeypatch.setattr(Threads, "start", refuse_lookups)
-    silent = proxy.endpoint.replace("127.0.0.1", "localhost")
     try:
-        with proxy_to(foreign) as alias, annulus.connect([alias.endpoint, silent], timeout=4) as client:
-            assert client._inner._cluster.id == cluster_id(foreign)
+        with proxy_to(foreign) as stale:
+            endpoints = [stale.endpoint, proxy.endpoint.replace("127.0.0.1", "localhost")]
+            with pytest.raises(annulus.Unavailable, match="other names are slow"):
+                annulus.connect(endpoints, timeout=2)
+            with pytest.raises(annulus.Unavailable, match="other names are slow"):
+                asyncio.run(connect_async(endpoints))
     finally:
         finished.set()
 

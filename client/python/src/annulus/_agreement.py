@@ -143,23 +143,20 @@ class Poll:
                 probe.is_refused = isinstance(failure, Unauthenticated | Forbidden)
                 logging.getLogger("annulus").debug("%s names no cluster: %s", address, str(failure))
 
-    async def _look_up(self, address: str, probe: _Probe) -> None:
-        """Finds out when the name is resolved, which gRPC does not reveal."""
+    def _look_up(self, address: str, probe: _Probe) -> None:
+        """Finds out when the name is resolved, which gRPC does not reveal. Without a thread, it counts as slow."""
 
         def end() -> None:
-            probe.is_resolving = False
             self._changed.set()
 
         async def resolve() -> None:
-            await self._runtime.in_thread(partial(_resolve, address))
+            with suppress(RuntimeError):
+                await self._runtime.in_thread(partial(_resolve, address))
+                probe.is_resolving = False
 
         probe.is_resolving = True
-        try:
+        with suppress(RuntimeError):
             self._runtime.start(resolve, end)
-        except RuntimeError:
-            # No thread can start.
-            await resolve()
-            end()
 
     async def contradiction(self, source: str, table: pb.RoutingTable) -> str | None:
         """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
@@ -198,7 +195,7 @@ class Poll:
                 awaits_lookups = False
                 second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
                 for address in names:
-                    await self._look_up(address, silent[address])
+                    self._look_up(address, silent[address])
             else:
                 break
 
