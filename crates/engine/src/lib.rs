@@ -118,8 +118,9 @@ pub struct EngineStats {
     pub is_stalled: bool,
 }
 
-/// A writer waits at most this long for [`WriteCredit`].
-pub const MAX_CREDIT_WAIT: Duration = Duration::from_secs(1);
+/// A writer waits at most this long for [`WriteCredit`]. A queued put waits for the entry in flight and then for its
+/// own, and both waits must fit into the 1.8 s for which a node works on one attempt of a client.
+pub const MAX_CREDIT_WAIT: Duration = Duration::from_millis(700);
 
 /// How far writes may go at the present progress of compaction. Both figures count from the engine's start.
 ///

@@ -37,13 +37,23 @@ async fn time_to_write(cluster: &TestCluster, node: u32, name: &str) -> Duration
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_large_entries_wait_and_for_at_most_a_second() {
+async fn only_large_entries_wait_and_for_a_bounded_time() {
     let cluster = cluster_without_credit_on(&[1]).await;
     assert!(time_to_write(&cluster, 1, "small").await < ms(100));
     let took = time_to_write(&cluster, 1, &large()).await;
-    assert!((MAX_CREDIT_WAIT..ms(1_100)).contains(&took), "{took:?}");
+    assert!((MAX_CREDIT_WAIT..ms(800)).contains(&took), "{took:?}");
     let waited_us = cluster.host(1).overload().compaction.total_us();
-    assert!((950_000..1_050_000).contains(&waited_us), "{waited_us}");
+    assert!((650_000..750_000).contains(&waited_us), "{waited_us}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_behind_a_waiting_entry_is_answered_within_one_attempt() {
+    let (cluster, name) = (cluster_without_credit_on(&[1]).await, large());
+    let (_, queued) = tokio::join!(time_to_write(&cluster, 1, &name), async {
+        pass(ms(10)).await;
+        cluster.propose(1, &name, 2, ms(1_800)).await
+    });
+    queued.expect("both waits end before the deadline");
 }
 
 #[tokio::test(start_paused = true)]
@@ -59,7 +69,7 @@ async fn entry_waits_only_for_the_writes_before_it() {
 #[tokio::test(start_paused = true)]
 async fn reads_continue_and_queued_writes_blame_compaction() {
     let (cluster, name) = (cluster_without_credit_on(&[1]).await, large());
-    let (in_flight, ()) = tokio::join!(cluster.propose(1, &name, 1, ms(800)), async {
+    let (in_flight, ()) = tokio::join!(cluster.propose(1, &name, 1, ms(600)), async {
         pass(ms(100)).await;
         let read = cluster.group(1).read_grant(false, ms(50)).await;
         assert!(read.is_ok(), "{read:?}");
