@@ -107,7 +107,8 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     let before_quota = async || curl.send("PUT", "/page/1", "idempotency-key: 1\r\n", b"v").await;
     let first = before_quota().await;
     kvctl(&cluster, "quota set page/ --keys 1 --yes").await.json();
-    let is_full = || async { curl.send("PUT", "/page/0", "", b"v").await.status == 507 };
+    // Each leader learns of the quota at its own time, so this asks the one that must refuse below.
+    let is_full = || async { curl.send("PUT", "/page/1", "", b"v").await.status == 507 };
     Box::pin(wait_until("the quota applies", READY, is_full)).await.unwrap();
     assert_eq!(before_quota().await.json(), first.json());
     let refused = curl.send("PUT", "/page/1", "idempotency-key: 2\r\n", b"v").await;
