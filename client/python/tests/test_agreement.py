@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterator
 import grpc
 import pytest
 from annulus._agreement import Poll
-from annulus._runtime import Threads, Work
+from annulus._runtime import Threads, Work, now
 from cluster import PATIENCE, Cluster, Forward, Proxy, proxy_to, start, wait_until
 
 import annulus
+from annulus import _pb as pb
 
 
 @pytest.fixture(scope="module")
@@ -52,89 +53,119 @@ def test_a_fast_answer_of_another_cluster_waits_for_a_slow_endpoint(proxy: Proxy
         annulus.connect([foreign, proxy.endpoint], timeout=2)
 
 
-def test_a_single_answer_under_another_name_waits_for_slow_lookups(
-    proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    resolved, is_hanging = threading.Event(), True
+class SlowName:
+    """A name of the cluster. It resolves once `resolved` is set, and its node replies `latency_s` later."""
 
-    def look_up(*_: object) -> list[object]:
-        if is_hanging:
-            resolved.wait(PATIENCE)
-        time.sleep(1)
-        resolved.set()
+    def __init__(self, proxy: Proxy) -> None:
+        self.address = proxy.endpoint.replace("127.0.0.1", "localhost")
+        self.resolved = threading.Event()
+        self.latency_s = 0.0
+
+    def look_up(self, *_: object) -> list[object]:
+        self.resolved.wait(PATIENCE)
         return []
 
-    def delay(forward: Forward) -> bytes:
-        resolved.wait(PATIENCE)
+    def reply(self, forward: Forward) -> bytes:
+        self.resolved.wait(PATIENCE)
+        time.sleep(self.latency_s)
         return forward()
 
-    monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    proxy.rules["Get"] = delay
-    slow = proxy.endpoint.replace("127.0.0.1", "localhost")
-    with proxy_to(foreign) as stale:
-        with monkeypatch.context() as patch, pytest.raises(annulus.Unavailable, match="other names are slow"):
-            # gRPC's timer may end the probe just before the client's own deadline.
-            ask = Poll._ask
-            patch.setattr(Poll, "_ask", lambda poll, address, probe, limit: ask(poll, address, probe, limit - 0.1))
-            annulus.connect([stale.endpoint, slow], timeout=2)
-        is_hanging = False
-        with pytest.raises(annulus.Unavailable, match="different clusters"):
-            annulus.connect([stale.endpoint, slow], timeout=4)
+
+@pytest.fixture
+def slow(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowName]:
+    name = SlowName(proxy)
+    monkeypatch.setattr(socket, "getaddrinfo", name.look_up)
+    proxy.rules["Get"] = name.reply
+    yield name
+    name.resolved.set()
 
 
-def test_a_late_single_answer_is_not_accepted_when_a_slow_name_times_out(
-    proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    finished = threading.Event()
-
-    def look_up(*_: object) -> list[object]:
-        finished.wait(PATIENCE)
-        return []
-
-    def delay(forward: Forward) -> bytes:
-        finished.wait(PATIENCE)
-        return forward()
-
-    monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    proxy.rules["Get"] = delay
-    # After a late first answer, the probe has as little time as this, and ends before the poll would look it up.
-    ask = Poll._ask
-    monkeypatch.setattr(Poll, "_ask", lambda poll, address, probe, _: ask(poll, address, probe, 0.1))
-    try:
-        with proxy_to(foreign) as stale, pytest.raises(annulus.Unavailable, match="other names are slow"):
-            annulus.connect([stale.endpoint, proxy.endpoint.replace("127.0.0.1", "localhost")], timeout=2)
-    finally:
-        finished.set()
+@pytest.fixture
+def stale(foreign: str) -> Iterator[str]:
+    """An address that leads to the foreign cluster, which does not advertise it."""
+    with proxy_to(foreign) as proxy:
+        yield proxy.endpoint
 
 
-def test_a_single_answer_is_not_accepted_if_a_lookup_gets_no_thread(
-    proxy: Proxy, foreign: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    finished, start_thread = threading.Event(), Threads.start
+def refuse_threads(monkeypatch: pytest.MonkeyPatch, *functions: str) -> None:
+    """Refuses a thread to the work that these functions define."""
+    start_thread = Threads.start
 
-    def delay(forward: Forward) -> bytes:
-        finished.wait(PATIENCE)
-        return forward()
-
-    def refuse_lookups(runtime: Threads, work: Work, ended: Callable[[], None]) -> None:
-        if any(name in repr(work) for name in ("_look_up", "in_thread")):
+    def start_or_refuse(runtime: Threads, work: Work, ended: Callable[[], None]) -> None:
+        if any(name in repr(work) for name in functions):
             raise RuntimeError("can't start new thread")
         start_thread(runtime, work, ended)
 
-    async def connect_async(endpoints: list[str]) -> None:
+    monkeypatch.setattr(Threads, "start", start_or_refuse)
+
+
+def assert_both_clients_refuse(endpoints: list[str], problem: str) -> None:
+    async def connect_async() -> None:
         await annulus.aio.connect(endpoints, timeout=2)
 
-    proxy.rules["Get"] = delay
-    monkeypatch.setattr(Threads, "start", refuse_lookups)
-    try:
-        with proxy_to(foreign) as stale:
-            endpoints = [stale.endpoint, proxy.endpoint.replace("127.0.0.1", "localhost")]
-            with pytest.raises(annulus.Unavailable, match="other names are slow"):
-                annulus.connect(endpoints, timeout=2)
-            with pytest.raises(annulus.Unavailable, match="other names are slow"):
-                asyncio.run(connect_async(endpoints))
-    finally:
-        finished.set()
+    with pytest.raises(annulus.Unavailable, match=problem):
+        annulus.connect(endpoints, timeout=2)
+    with pytest.raises(annulus.Unavailable, match=problem):
+        asyncio.run(connect_async())
+
+
+def test_a_single_answer_under_another_name_waits_for_slow_lookups(stale: str, slow: SlowName) -> None:
+    threading.Timer(2, slow.resolved.set).start()
+    with pytest.raises(annulus.Unavailable, match="different clusters"):
+        annulus.connect([stale, slow.address], timeout=4)
+
+
+# gRPC's timer may end a probe just before the client's deadline. After a late first answer, it even ends the probe
+# before the poll would look its name up.
+@pytest.mark.parametrize("probe_s", [1.9, 0.1])
+def test_a_probe_that_times_out_does_not_show_that_a_slow_name_is_dead(
+    stale: str, slow: SlowName, monkeypatch: pytest.MonkeyPatch, probe_s: float
+) -> None:
+    ask = Poll._ask
+    monkeypatch.setattr(Poll, "_ask", lambda poll, address, probe, _: ask(poll, address, probe, probe_s))
+    with pytest.raises(annulus.Unavailable, match="other names are slow"):
+        annulus.connect([stale, slow.address], timeout=2)
+
+
+def resolve_before_the_deadline(monkeypatch: pytest.MonkeyPatch, slow: SlowName) -> None:
+    contradiction = Poll.contradiction
+
+    async def start_timer(poll: Poll, source: str, table: pb.RoutingTable) -> str | None:
+        threading.Timer(poll._deadline - now() - 0.2, slow.resolved.set).start()
+        return await contradiction(poll, source, table)
+
+    monkeypatch.setattr(Poll, "contradiction", start_timer)
+    slow.latency_s = 1
+
+
+def test_a_name_that_resolves_just_before_the_deadline_is_not_dead(
+    stale: str, slow: SlowName, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve_before_the_deadline(monkeypatch, slow)
+    with pytest.raises(annulus.Unavailable, match="other names are slow"):
+        annulus.connect([stale, slow.address], timeout=2)
+
+
+def test_records_that_arrive_just_before_the_deadline_are_not_dead(
+    stale: str, slow: SlowName, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = stale.replace("127.0.0.1", "localhost")
+
+    async def resolve(*_: object) -> list[str]:
+        slow.look_up()
+        return [f"{name}#127.0.0.1", f"{slow.address}#127.0.0.1"]
+
+    monkeypatch.setattr("annulus._agreement._resolve", resolve)
+    resolve_before_the_deadline(monkeypatch, slow)
+    with pytest.raises(annulus.Unavailable, match="the records of"):
+        annulus.connect(name, timeout=2)
+
+
+def test_a_single_answer_is_not_accepted_if_a_lookup_gets_no_thread(
+    stale: str, slow: SlowName, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuse_threads(monkeypatch, "_look_up", "in_thread")
+    assert_both_clients_refuse([stale, slow.address], "no thread can start")
 
 
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:
@@ -232,6 +263,9 @@ def test_the_records_of_a_name_are_compared_and_then_forgotten(
     monkeypatch.setattr("annulus._agreement._resolve", resolve)
     with pytest.raises(annulus.Unavailable, match="different clusters"):
         annulus.connect(own, timeout=2)
+    with monkeypatch.context() as patch:
+        refuse_threads(patch, "_find_records", "in_thread")
+        assert_both_clients_refuse([own], "different clusters")
     records[1] = f"{cluster.endpoints[1]}#127.0.0.1"
     with annulus.connect(own, forwarding=True) as client:
         assert client._inner._cluster.endpoints.spares == []

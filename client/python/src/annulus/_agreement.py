@@ -87,16 +87,25 @@ class Poll:
         self._changed = runtime.signal()
         self._records: list[str] = []
         self._is_closed = False
+        self._lacks_thread = False
+        """Whether a lookup could not be started."""
         self._has_records = runtime.signal()
-        if len(self._addresses) == 1 and is_name(addresses[0]):
+        if len(self._addresses) > 1 or not is_name(addresses[0]):
+            self._has_records.set()
+            return
+        try:
             # The records of a single name are the list.
-            with suppress(RuntimeError):
-                runtime.start(self._find_records, self._has_records.set)
-                return
-        self._has_records.set()
+            runtime.start(self._find_records, self._has_records.set)
+        except RuntimeError:
+            self._lacks_thread = True
 
     async def _find_records(self) -> None:
-        self._records = await self._runtime.in_thread(partial(_resolve, self._addresses[0]))
+        resolve = partial(_resolve, self._addresses[0])
+        try:
+            self._records = await self._runtime.in_thread(resolve)
+        except RuntimeError:
+            # No thread can start, so the event loop has to wait.
+            self._records = await resolve(self._runtime)
         if self._records and not self._is_closed:
             # gRPC stays with the first record that accepts connections, even if its node has no cluster.
             await self._endpoints.update(self._records, set())
@@ -144,36 +153,47 @@ class Poll:
                 logging.getLogger("annulus").debug("%s names no cluster: %s", address, str(failure))
 
     def _look_up(self, address: str, probe: _Probe) -> None:
-        """Finds out when the name is resolved, which gRPC does not reveal. Without a thread, it counts as slow."""
+        """Finds out when the name is resolved, which gRPC does not reveal."""
 
         def end() -> None:
+            probe.is_resolving = False
             self._changed.set()
 
         async def resolve() -> None:
-            with suppress(RuntimeError):
+            try:
                 await self._runtime.in_thread(partial(_resolve, address))
-                probe.is_resolving = False
+            except RuntimeError:
+                self._lacks_thread = True
 
         probe.is_resolving = True
-        with suppress(RuntimeError):
+        try:
             self._runtime.start(resolve, end)
+        except RuntimeError:
+            self._lacks_thread = True
+            end()
 
     async def contradiction(self, source: str, table: pb.RoutingTable) -> str | None:
         """Describes the disagreement, if another endpoint contradicts `source`, which has sent `table`."""
         cluster, members = table.cluster_id, {node.addr for node in table.nodes}
+        if self._lacks_thread:
+            await self._find_records()
         # gRPC has its own resolver, which may be quicker.
-        if not await self._has_records.wait(self._deadline - now()):
+        elif not await self._has_records.wait(self._deadline - now()):
             return f"looking up the records of {source} has taken too long; check the name servers"
         # The name leads to one of its records, which therefore answers twice.
         has_asked_name = source not in self._records or self._addresses[0] in self._probes
         single = 2 if self._records and has_asked_name else 1
         if self._records:
+            if self._deadline - now() < min(SECOND_ANSWER_WAIT_S / 2, (self._deadline - self._started) / 4):
+                return f"too little time is left to compare the records of {source}; raise the timeout"
             self._addresses, self._started = self._records, now()
         await self.ask_all_but(source)
         scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
         second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + _OTHER_ANSWERS_WAIT_S * scale)
         others = {address: probe for address, probe in self._probes.items() if address != source}
-        awaits_lookups = source not in members
+        grace_s = SECOND_ANSWER_WAIT_S * scale / 2
+        too_slow = f"only {source} has answered in time, and other names are slow; check the name servers"
+        has_looked_up = False
         while True:
             changed = self._changed = self._runtime.signal()
             is_complete = all(probe.has_ended for probe in others.values())
@@ -186,16 +206,23 @@ class Poll:
                 silent.clear()
             if any(probe.is_resolving for probe in silent.values()):
                 if not await changed.wait(self._deadline - now()):
-                    return f"only {source} has answered in time, and other names are slow; check the name servers"
-                second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
+                    return too_slow
+                second_until = now() + grace_s
             elif not is_complete and now() < until:
                 await changed.wait(until - now())
-            elif awaits_lookups and (names := [address for address in silent if is_name(address)]):
+            elif not (names := [address for address in silent if is_name(address)]) or source in members:
+                break
+            elif not has_looked_up:
                 # An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
-                awaits_lookups = False
-                second_until = min(now() + SECOND_ANSWER_WAIT_S * scale / 2, self._deadline)
+                has_looked_up = True
+                second_until = now() + grace_s
                 for address in names:
                     self._look_up(address, silent[address])
+            elif self._lacks_thread:
+                return f"only {source} has answered, and no thread can start to look up the other names"
+            elif second_until > self._deadline:
+                # The names have had too little time to answer since their lookups.
+                return too_slow
             else:
                 break
 
