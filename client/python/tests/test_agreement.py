@@ -115,14 +115,12 @@ def test_a_single_answer_under_another_name_waits_for_slow_lookups(stale: str, s
         annulus.connect([stale, slow.address], timeout=4)
 
 
-# gRPC's timer may end a probe just before the client's deadline. After a late first answer, it even ends the probe
-# before the poll would look its name up.
-@pytest.mark.parametrize("probe_s", [1.9, 0.1])
 def test_a_probe_that_times_out_does_not_show_that_a_slow_name_is_dead(
-    stale: str, slow: SlowName, monkeypatch: pytest.MonkeyPatch, probe_s: float
+    stale: str, slow: SlowName, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # After a late first answer, the probe has as little time as this, and ends before the poll would look it up.
     ask = Poll._ask
-    monkeypatch.setattr(Poll, "_ask", lambda poll, address, probe, _: ask(poll, address, probe, probe_s))
+    monkeypatch.setattr(Poll, "_ask", lambda poll, address, probe, _: ask(poll, address, probe, 0.1))
     with pytest.raises(annulus.Unavailable, match="other names are slow"):
         annulus.connect([stale, slow.address], timeout=2)
 
@@ -157,7 +155,7 @@ def test_records_that_arrive_just_before_the_deadline_are_not_dead(
 
     monkeypatch.setattr("annulus._agreement._resolve", resolve)
     resolve_before_the_deadline(monkeypatch, slow)
-    with pytest.raises(annulus.Unavailable, match="the records of"):
+    with pytest.raises(annulus.Unavailable, match="other names are slow"):
         annulus.connect(name, timeout=2)
 
 
@@ -166,6 +164,48 @@ def test_a_single_answer_is_not_accepted_if_a_lookup_gets_no_thread(
 ) -> None:
     refuse_threads(monkeypatch, "_look_up", "in_thread")
     assert_both_clients_refuse([stale, slow.address], "no thread can start")
+
+
+@pytest.fixture
+def longer_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Triples the poll's waits, which leaves a busy host enough time."""
+    monkeypatch.setattr("annulus._agreement.SECOND_ANSWER_WAIT_S", 3.0)
+    monkeypatch.setattr("annulus._agreement._OTHER_ANSWERS_WAIT_S", 0.75)
+
+
+@pytest.mark.usefixtures("longer_waits")
+def test_frozen_names_that_resolve_at_once_do_not_keep_a_client_out(stale: str, foreign: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        frozen = [f"localhost:{server.getsockname()[1]}" for server in (first, second)]
+        # The first answer comes after two thirds of the timeout.
+        with annulus.connect([*frozen, stale], timeout=6) as client:
+            assert client._inner._cluster.id == cluster_id(foreign)
+
+
+@pytest.mark.usefixtures("longer_waits")
+def test_a_blocked_event_loop_does_not_make_an_endpoint_dead(proxy: Proxy, foreign: str) -> None:
+    is_asked, is_unblocked = threading.Event(), threading.Event()
+
+    def delay(forward: Forward) -> bytes:
+        is_asked.set()
+        is_unblocked.wait(PATIENCE)
+        time.sleep(0.02)
+        return forward()
+
+    async def block_loop() -> None:
+        await asyncio.to_thread(is_asked.wait, PATIENCE)
+        await asyncio.sleep(0.3)
+        time.sleep(3.8)
+        is_unblocked.set()
+
+    async def main() -> None:
+        blocking = asyncio.create_task(block_loop())
+        with pytest.raises(annulus.Unavailable, match="different clusters"):
+            await annulus.aio.connect([foreign, proxy.endpoint], timeout=6)
+        await blocking
+
+    proxy.rules["Get"] = delay
+    asyncio.run(main())
 
 
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:

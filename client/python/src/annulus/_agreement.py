@@ -87,6 +87,10 @@ class Poll:
         self._changed = runtime.signal()
         self._records: list[str] = []
         self._is_closed = False
+        self._grace_s = min(SECOND_ANSWER_WAIT_S / 2, (deadline - self._started) / 4)
+        """The time that an endpoint gets to answer once its name is resolved."""
+        self._answers_due = 0.0
+        """The end of that time, for the last lookup that was slow."""
         self._lacks_thread = False
         """Whether a lookup could not be started."""
         self._has_records = runtime.signal()
@@ -99,8 +103,15 @@ class Poll:
         except RuntimeError:
             self._lacks_thread = True
 
+    async def _timed_resolve(self, address: str, runtime: Runtime) -> list[str]:
+        started = now()
+        records = await _resolve(address, runtime)
+        if now() - started > self._grace_s / 2:
+            self._answers_due = now() + self._grace_s
+        return records
+
     async def _find_records(self) -> None:
-        resolve = partial(_resolve, self._addresses[0])
+        resolve = partial(self._timed_resolve, self._addresses[0])
         try:
             self._records = await self._runtime.in_thread(resolve)
         except RuntimeError:
@@ -134,8 +145,9 @@ class Poll:
         try:
             self._runtime.start(lambda: self._ask(address, probe, self._deadline - now()), end)
         except RuntimeError:
-            # No thread can start.
-            await self._ask(address, probe, min(SECOND_ANSWER_WAIT_S, self._deadline - now()))
+            # No thread can start, so a frozen endpoint must leave time for the others.
+            share_s = (self._deadline - now()) / (len(self._addresses) + 1)
+            await self._ask(address, probe, min(SECOND_ANSWER_WAIT_S, share_s))
             end()
 
     async def _ask(self, address: str, probe: _Probe, limit: float) -> None:
@@ -161,7 +173,7 @@ class Poll:
 
         async def resolve() -> None:
             try:
-                await self._runtime.in_thread(partial(_resolve, address))
+                await self._runtime.in_thread(partial(self._timed_resolve, address))
             except RuntimeError:
                 self._lacks_thread = True
 
@@ -184,48 +196,45 @@ class Poll:
         has_asked_name = source not in self._records or self._addresses[0] in self._probes
         single = 2 if self._records and has_asked_name else 1
         if self._records:
-            if self._deadline - now() < min(SECOND_ANSWER_WAIT_S / 2, (self._deadline - self._started) / 4):
-                return f"too little time is left to compare the records of {source}; raise the timeout"
             self._addresses, self._started = self._records, now()
         await self.ask_all_but(source)
         scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
-        second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + _OTHER_ANSWERS_WAIT_S * scale)
+        short_wait_s = _OTHER_ANSWERS_WAIT_S * scale
+        second_until = max(self._started + SECOND_ANSWER_WAIT_S * scale, now() + short_wait_s, self._answers_due)
         others = {address: probe for address, probe in self._probes.items() if address != source}
-        grace_s = SECOND_ANSWER_WAIT_S * scale / 2
         too_slow = f"only {source} has answered in time, and other names are slow; check the name servers"
-        has_looked_up = False
+        awaits_lookups, has_overslept = source not in members, False
         while True:
             changed = self._changed = self._runtime.signal()
             is_complete = all(probe.has_ended for probe in others.values())
             answers = {source: cluster} | {address: it.cluster for address, it in others.items() if it.cluster}
             is_unanimous = len(set(answers.values())) == 1
             is_confirmed = is_unanimous and len(answers) > single
-            until = self._started + _OTHER_ANSWERS_WAIT_S * scale if is_confirmed else second_until
-            silent = {address: it for address, it in others.items() if it.is_silent()}
-            if len(answers) > 1:
-                silent.clear()
+            until = self._started + short_wait_s if is_confirmed else second_until
+            is_single = is_unanimous and not is_confirmed
+            silent = {address: it for address, it in others.items() if is_single and it.is_silent()}
             if any(probe.is_resolving for probe in silent.values()):
                 if not await changed.wait(self._deadline - now()):
                     return too_slow
-                second_until = now() + grace_s
+                second_until = min(now() + self._grace_s, self._deadline)
             elif not is_complete and now() < until:
                 await changed.wait(until - now())
-            elif not (names := [address for address in silent if is_name(address)]) or source in members:
-                break
-            elif not has_looked_up:
+                if now() > until + short_wait_s and not has_overslept:
+                    # The program has blocked its event loop, so the probes have not run either.
+                    second_until, has_overslept = now() + short_wait_s, True
+            elif awaits_lookups and (names := [address for address in silent if is_name(address)]):
                 # An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
-                has_looked_up = True
-                second_until = now() + grace_s
+                awaits_lookups = False
+                second_until = min(now() + self._grace_s, self._deadline)
                 for address in names:
                     self._look_up(address, silent[address])
-            elif self._lacks_thread:
-                return f"only {source} has answered, and no thread can start to look up the other names"
-            elif second_until > self._deadline:
-                # The names have had too little time to answer since their lookups.
-                return too_slow
             else:
                 break
 
+        if silent and self._answers_due > self._deadline:
+            return too_slow
+        if silent and self._lacks_thread and not self._records:
+            return f"only {source} has answered, and no thread can start to look up the other names"
         claims = [f"{address} is in cluster {it.hex()}" for address, it in answers.items()]
         refusing = [
             address
