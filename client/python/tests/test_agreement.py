@@ -195,7 +195,7 @@ def test_a_blocked_event_loop_does_not_make_an_endpoint_dead(proxy: Proxy, forei
     async def block_loop() -> None:
         await asyncio.to_thread(is_asked.wait, PATIENCE)
         await asyncio.sleep(0.3)
-        time.sleep(3.8)
+        time.sleep(3)
         is_unblocked.set()
 
     async def main() -> None:
@@ -206,6 +206,25 @@ def test_a_blocked_event_loop_does_not_make_an_endpoint_dead(proxy: Proxy, forei
 
     proxy.rules["Get"] = delay
     asyncio.run(main())
+
+
+@pytest.mark.usefixtures("longer_waits")
+def test_records_are_asked_even_if_the_first_answer_has_used_up_the_timeout(
+    cluster: Cluster, stale: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, contradiction = stale.replace("127.0.0.1", "localhost"), Poll.contradiction
+
+    async def resolve(*_: object) -> list[str]:
+        return [f"{name}#127.0.0.1", f"{cluster.endpoints[0]}#127.0.0.1"]
+
+    async def start_late(poll: Poll, source: str, table: pb.RoutingTable) -> str | None:
+        time.sleep(poll._deadline - now())
+        return await contradiction(poll, source, table)
+
+    monkeypatch.setattr("annulus._agreement._resolve", resolve)
+    monkeypatch.setattr(Poll, "contradiction", start_late)
+    with pytest.raises(annulus.Unavailable, match="different clusters"):
+        annulus.connect(name, timeout=6)
 
 
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:

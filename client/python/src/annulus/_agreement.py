@@ -197,6 +197,8 @@ class Poll:
         single = 2 if self._records and has_asked_name else 1
         if self._records:
             self._addresses, self._started = self._records, now()
+            # They are asked only now, so they need some time even if the first answer was late.
+            self._deadline = max(self._deadline, now() + self._grace_s / 2)
         await self.ask_all_but(source)
         scale = min(1.0, (self._deadline - self._started) / 2 / SECOND_ANSWER_WAIT_S)
         short_wait_s = _OTHER_ANSWERS_WAIT_S * scale
@@ -219,7 +221,7 @@ class Poll:
                 second_until = min(now() + self._grace_s, self._deadline)
             elif not is_complete and now() < until:
                 await changed.wait(until - now())
-                if now() > until + short_wait_s and not has_overslept:
+                if now() > until + short_wait_s / 10 and not has_overslept:
                     # The program has blocked its event loop, so the probes have not run either.
                     second_until, has_overslept = now() + short_wait_s, True
             elif awaits_lookups and (names := [address for address in silent if is_name(address)]):
