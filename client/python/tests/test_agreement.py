@@ -218,13 +218,14 @@ def test_records_are_asked_even_if_the_first_answer_has_used_up_the_timeout(
         return [f"{name}#127.0.0.1", f"{cluster.endpoints[0]}#127.0.0.1"]
 
     async def start_late(poll: Poll, source: str, table: pb.RoutingTable) -> str | None:
-        time.sleep(poll._deadline - now())
+        # The long grace period leaves a busy host enough time.
+        poll._deadline, poll._grace_s = now(), 12
         return await contradiction(poll, source, table)
 
     monkeypatch.setattr("annulus._agreement._resolve", resolve)
     monkeypatch.setattr(Poll, "contradiction", start_late)
     with pytest.raises(annulus.Unavailable, match="different clusters"):
-        annulus.connect(name, timeout=6)
+        annulus.connect(name, timeout=2)
 
 
 def test_refused_credentials_contradict_one_answer_but_not_two(cluster: Cluster, proxy: Proxy) -> None:

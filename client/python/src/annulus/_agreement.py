@@ -195,6 +195,7 @@ class Poll:
         # The name leads to one of its records, which therefore answers twice.
         has_asked_name = source not in self._records or self._addresses[0] in self._probes
         single = 2 if self._records and has_asked_name else 1
+        callers_deadline = self._deadline
         if self._records:
             self._addresses, self._started = self._records, now()
             # They are asked only now, so they need some time even if the first answer was late.
@@ -226,14 +227,14 @@ class Poll:
                     second_until, has_overslept = now() + short_wait_s, True
             elif awaits_lookups and (names := [address for address in silent if is_name(address)]):
                 # An outdated record is cached, so it beats names that are slow to resolve. Those are not dead.
-                awaits_lookups = False
+                awaits_lookups, has_overslept = False, False
                 second_until = min(now() + self._grace_s, self._deadline)
                 for address in names:
                     self._look_up(address, silent[address])
             else:
                 break
 
-        if silent and self._answers_due > self._deadline:
+        if silent and self._answers_due > callers_deadline:
             return too_slow
         if silent and self._lacks_thread and not self._records:
             return f"only {source} has answered, and no thread can start to look up the other names"
