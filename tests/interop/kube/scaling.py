@@ -97,6 +97,8 @@ def check_autoscaler() -> None:
 
     def expect_size(what: str, nodes: int, steps: int) -> None:
         wait_until("the step has finished", lambda: release.log("autoscale").count('"action":"done"') == steps)
+        # A new node joins at once, but is down until the name server has forgotten that its name did not exist.
+        wait_until("no node is down", lambda: "down" not in release.nodes().values())
         replicas = get("statefulset/annulus")["spec"]["replicas"]
         states = [state for state in release.nodes().values() if state != "removed"]
         expect(what, (nodes, ["up"] * nodes), (replicas, states))
