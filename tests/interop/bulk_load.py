@@ -35,6 +35,8 @@ WAITED = "annulus_engine_compaction_wait_seconds_total"
 ERRORS = "annulus_request_errors_total"
 # Groups split as they grow, and clients retry after these errors until they reach the new group's leader.
 SPLIT_ERRORS = {"Moving", "NotLeader", "NotReady", "StaleRoute"}
+# An attempt ends with these errors after 1.8 s, and the client repeats it. Such a put takes about 2 s or more.
+TIMEOUT_ERRORS = {"OutcomeUnknown", "Overloaded"}
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 0x4206, 0x4207
 WAIT_FOR_THREADS = 0x40000000
 
@@ -93,7 +95,8 @@ def load(options: argparse.Namespace, cleanup: ExitStack, nodes: int, gib: int) 
     print(f"errors: {dict(errors)}; in the import: {dict(count_puts(cluster, ERRORS, 'kind') - errors)}")
     runs, lag_s = peaks["annulus_engine_compaction_backlog_runs"], peaks["annulus_group_lag_seconds"]
     print(f"at most {runs:.0f} runs in level 0, {log_mib:.0f} MiB of log and {lag_s:.1f} s of lag")
-    assert set(errors) <= SPLIT_ERRORS, "puts have failed"
+    assert set(errors) <= SPLIT_ERRORS | TIMEOUT_ERRORS, "puts have failed"
+    assert sum(errors[kind] for kind in TIMEOUT_ERRORS) <= counts["+Inf"] / 1000, "too many puts were repeated"
     assert slow["1"] <= counts["+Inf"] / 1000 and slow["2.5"] == 0, "puts have stalled"
     # The log is purged only after it has exceeded its budget.
     assert log_mib < 2 * LOG_BUDGET_MIB, "a replica has lagged by more than the log's budget"
