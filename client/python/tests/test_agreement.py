@@ -218,6 +218,7 @@ def test_records_are_asked_even_if_the_first_answer_has_used_up_the_timeout(
         return [f"{name}#127.0.0.1", f"{cluster.endpoints[0]}#127.0.0.1"]
 
     async def start_late(poll: Poll, source: str, table: pb.RoutingTable) -> str | None:
+        await poll._has_records.wait(PATIENCE)
         # The long grace period leaves a busy host enough time.
         poll._deadline, poll._grace_s = now(), 12
         return await contradiction(poll, source, table)
