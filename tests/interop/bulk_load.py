@@ -70,7 +70,8 @@ def load(options: argparse.Namespace, cleanup: ExitStack, nodes: int, gib: int) 
     bench = f"bench --workload put --in-flight 256 --seconds 1 --keep --value-bytes {VALUE_BYTES} --keys {keys}"
 
     def write() -> tuple[Counter[str], Counter[str]]:
-        run(*kvctl, *bench.split(), timeout_s=LOAD_TIMEOUT_S)
+        report = json.loads(run(*kvctl, *bench.split(), timeout_s=LOAD_TIMEOUT_S))
+        assert not report["failed"] and report["unknown"] == 0, report
         # An import keeps up to 16 MiB in flight, so its puts take longer. It must only finish.
         counts = count_puts(cluster, "annulus_request_duration_seconds_bucket", "le")
         errors = count_puts(cluster, ERRORS, "kind")
