@@ -94,6 +94,8 @@ def check_openapi(cluster: WebCluster) -> None:
     options += " --max-response-time 65 --request-timeout 65"
     # This path also serves the writes of /v1/kv, which the file describes only once.
     settings = ["[[operations]]", 'include-path = "/v1/kv/"', 'phases.coverage.unexpected-methods = ["POST", "TRACE"]']
+    # A generated `timeout` of a few milliseconds may pass.
+    settings += ["[checks.not_a_server_error]", 'expected-statuses = ["2xx", "3xx", "4xx", "504"]']
     Path("schemathesis.toml").write_text("\n".join(settings))
     command = [sys.executable, "-m", "schemathesis.cli", "run", ROOT / "docs/reference/openapi.yaml", *options.split()]
     subprocess.run([*command, "--url", cluster.url], env=ENVIRONMENT, timeout=5 * TIMEOUT_S, check=True)
