@@ -58,7 +58,7 @@ pub trait Import: Send {
     /// batch is applied before the next call.
     ///
     /// # Errors
-    /// If a row is invalid or the engine fails. The replica halts.
+    /// If a row is invalid or the engine fails. The import ends, and the replica halts if it was installing it.
     fn rows(&mut self, file: u64, rows: Vec<Row>, batch: &mut Batch) -> Result<(), EngineError>;
 
     /// Adds the changes to `batch` that replace the machine's whole state with the imported one.
@@ -193,7 +193,8 @@ pub trait Machine: Send + Sync + 'static {
         self.min_snapshot_bytes()
     }
 
-    /// Starts replacing the whole state with a snapshot. No entries are applied until the import ends.
+    /// Starts replacing the whole state with a snapshot. Entries may still be applied while rows are
+    /// staged, but not from [`Import::switch`] on.
     fn import(self: Arc<Self>) -> Box<dyn Import>;
 
     /// Discards all state because the replica is destroyed (H4) or replaced. No entries are applied meanwhile.

@@ -12,7 +12,7 @@
 //! 3. *Transfer* (`transport::snapshot_sender`, `transport::snapshot_receiver`): a separate call beside the peer link.
 //!    The receiver validates the header (N2) and every file before openraft sees the snapshot.
 //! 4. *Installation* ([`install`]): the rows are staged under new prefixes, the files are retained ([`retained`]), and
-//!    one batch switches the records and the group state (E3).
+//!    one batch switches the records and the group state (E3). The staging usually runs beside the transfer.
 //! 5. *Rebuild* ([`rebuild`]): a replica whose engine has lost purged entries installs its retained snapshot before its
 //!    Raft instance is built.
 //!

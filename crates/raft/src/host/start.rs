@@ -202,6 +202,7 @@ impl Host {
                 tasks: env.tasks.clone(),
                 links: links(),
                 snapshots: Arc::clone(&stores.snapshots),
+                engine: Arc::clone(&stores.engine),
                 registry: registry(),
                 weaken,
             },

@@ -4,7 +4,8 @@
 //! shard records and the group state, so a crash leaves either the old or the new state. The machine keeps the old
 //! state alive for its current readers (E6).
 //!
-//! This path serves both snapshots from a leader and `rebuild`.
+//! This path serves both snapshots from a leader and `rebuild`. A receiver may stage the first files while the others
+//! are still arriving.
 //!
 //! # Invariants
 //!
@@ -23,7 +24,7 @@ use annulus_types::GroupId;
 use super::files::{FileReader, MIN_SYNCED_BYTES, Manifest, RowReader, invalid};
 use super::store::SnapshotStore;
 use super::throttle::ThrottlePeriod;
-use crate::machine::Import;
+use crate::machine::{Import, Machine};
 use crate::types::group_state::GroupState;
 
 /// An import pauses while the engine buffers more than this many bytes, to leave room for applying entries.
@@ -69,17 +70,30 @@ pub(crate) struct StagedState {
     pub(crate) bytes: usize,
 }
 
-/// Stages the rows of the files in `dir` in the engine. After a failure the machine cleans up the staged rows.
-pub(crate) async fn stage(
-    store: &SnapshotStore,
-    engine: &Arc<dyn Engine>,
-    dir: &Path,
-    manifest: &Manifest,
-    mut import: Box<dyn Import>,
-    period: ThrottlePeriod,
-) -> io::Result<StagedState> {
-    let mut bytes = 0;
-    for entry in manifest.files.iter().copied() {
+/// An import that has staged the first files of a snapshot. If it is dropped, the machine cleans up the staged rows.
+pub(crate) struct Staging {
+    import: Box<dyn Import>,
+    /// The number of files that were read completely, and matched their checksums.
+    pub(crate) files: usize,
+    bytes: usize,
+}
+
+impl Staging {
+    pub(crate) fn new(machine: &Arc<dyn Machine>) -> Self {
+        Self { import: Arc::clone(machine).import(), files: 0, bytes: 0 }
+    }
+
+    /// Stages the rows of the next file in `dir`.
+    pub(crate) async fn next_file(
+        self,
+        store: &SnapshotStore,
+        engine: &Arc<dyn Engine>,
+        dir: &Path,
+        manifest: &Manifest,
+        period: ThrottlePeriod,
+    ) -> io::Result<Self> {
+        let Self { import, files, bytes } = self;
+        let entry = manifest.files[files];
         let (disk, dir, engine) = (store.disk(), dir.to_owned(), Arc::clone(engine));
         let begin = move || -> io::Result<FileImport> {
             let file = FileReader::open(disk.as_ref(), &dir, entry)?;
@@ -97,9 +111,23 @@ pub(crate) async fn stage(
             store.activity.copied(manifest.group, imported);
             store.throttle.pass_local(imported, period).await;
         }
-        bytes += file_import.bytes;
-        import = file_import.import;
+        Ok(Self { import: file_import.import, files: files + 1, bytes: bytes + file_import.bytes })
     }
+}
+
+/// Stages the remaining files in `dir`, and prepares the switch. No entry may be applied from now on.
+pub(crate) async fn stage(
+    store: &SnapshotStore,
+    engine: &Arc<dyn Engine>,
+    dir: &Path,
+    manifest: &Manifest,
+    mut staging: Staging,
+    period: ThrottlePeriod,
+) -> io::Result<StagedState> {
+    while staging.files < manifest.files.len() {
+        staging = staging.next_file(store, engine, dir, manifest, period).await?;
+    }
+    let Staging { mut import, bytes, .. } = staging;
     let prepare = move || -> io::Result<StagedState> {
         let mut batch = Batch::default();
         import.switch(&mut batch).map_err(io::Error::other)?;

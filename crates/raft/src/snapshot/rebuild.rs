@@ -24,7 +24,7 @@ use annulus_engine::{Engine, EngineError};
 use annulus_wal::{EntryId, GroupLog, StreamId};
 
 use super::files::{Manifest, invalid};
-use super::install::{stage, switch};
+use super::install::{Staging, stage, switch};
 use super::retained;
 use super::store::SnapshotStore;
 use super::throttle::ThrottlePeriod;
@@ -71,8 +71,7 @@ pub(crate) async fn load_or_rebuild(
     };
     let (dir, manifest) =
         find_retained(store, stream, purged, log).await.map_err(cannot_rebuild)?;
-    let import = Arc::clone(machine).import();
-    let staged = stage(store, engine, &dir, &manifest, import, ThrottlePeriod::NONE)
+    let staged = stage(store, engine, &dir, &manifest, Staging::new(machine), ThrottlePeriod::NONE)
         .await
         .map_err(|error| cannot_rebuild(RebuildError::unusable(&dir, error)))?;
     let switched = switch(store, engine, stream.group, staged, &manifest.state).await;

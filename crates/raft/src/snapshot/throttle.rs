@@ -1,8 +1,9 @@
 //! The snapshot rate limit, which leaves disk, network and CPU capacity for requests.
 //!
 //! A snapshot has three steps: export, transfer and installation. Each works in chunks, and all steps on a node share
-//! one rate. A transfer pays for all of its bytes, and the two local steps for a quarter each, so a copy takes 1.5
-//! times its size divided by the rate. Idle time earns no credit beyond a few milliseconds, so there are no bursts.
+//! one rate. A transfer pays for all of its bytes, and the two local steps for a quarter each. The installation
+//! usually runs beside the transfer, so a copy takes 1.25 times its size divided by the rate. Idle time earns no credit
+//! beyond a few milliseconds, so there are no bursts.
 //!
 //! Writes wait for the log, which shares the disk with snapshots. The rate therefore drops to a quarter while the syncs
 //! of a busy log stall. An idle node, or one whose disk keeps up, uses the whole rate.

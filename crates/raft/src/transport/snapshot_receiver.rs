@@ -10,6 +10,8 @@
 //!   checksum.
 //! - A transfer buffers about 1 MiB in memory and writes no more than the announced size. Twice that size must be free,
 //!   and room for the journal, because the rows are then copied into the engine.
+//! - Rows are staged during the transfer (`early`) only if it starts from the first file, and the disk has room for a
+//!   second attempt.
 //! - A snapshot waits for the other incoming one, unless both fit above the disk reserve.
 //! - With `keep_reserve`, it must fit there alone too, and the space is measured again after every write.
 //! - A snapshot is acknowledged only once its entries are durable here, even if it did not have to be installed (L9).
@@ -21,12 +23,14 @@
 //! Any error ends the call with a reason. The complete files stay for the retry, unless this node's disk has failed or
 //! lacks space, or the snapshot is invalid.
 
+mod early;
 mod incoming;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::Engine;
 use annulus_peers::{BootCheckError, BootReport, Links, Malformed, frames};
 use annulus_proto::v1;
 use annulus_proto::v1::snapshot_part::Part;
@@ -35,8 +39,10 @@ use annulus_types::disk::{JOURNAL_BYTES, space_for_copies};
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use openraft::RaftState;
 use openraft::storage::Snapshot;
+use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
+use self::early::EarlyStaging;
 use self::incoming::IncomingSnapshot;
 use crate::group::Group;
 use crate::registry::Registry;
@@ -100,6 +106,7 @@ pub(crate) struct SnapshotReceiver {
     pub(crate) tasks: Tasks,
     pub(crate) links: Arc<Links>,
     pub(crate) snapshots: Arc<SnapshotStore>,
+    pub(crate) engine: Arc<dyn Engine>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) weaken: Weakened,
 }
@@ -186,13 +193,24 @@ impl SnapshotReceiver {
             resumed.ok_or(ReceiveError::NotHeld)?
         };
         let dir = snapshot_dir.path().to_owned();
+        let early = (skipped.is_empty() && self.can_stage_early(free)).then(|| EarlyStaging {
+            engine: Arc::clone(&self.engine),
+            dir: dir.clone(),
+            manifest: manifest.clone(),
+        });
         let min_free_bytes = keeps_reserve.then_some(needed);
         let incoming = IncomingSnapshot::new(snapshot_dir, manifest, &skipped, min_free_bytes);
-        let received = receive(&group, vote, incoming, parts).await;
+        let received = receive(&group, vote, incoming, early, parts).await;
         if !received.as_ref().is_err_and(ReceiveError::is_resumable) {
             self.snapshots.discard_partial(&dir);
         }
         received
+    }
+
+    /// Whether a retry would fit beside the rows that a broken transfer has staged, which take a while to free.
+    fn can_stage_early(&self, free: u64) -> bool {
+        let for_two_attempts = self.snapshots.space_for_incoming().saturating_mul(2);
+        free >= self.snapshots.tight_bytes().saturating_add(for_two_attempts)
     }
 
     /// Checks the header for a rolled-back or copied data directory of the sender, as for a ping (N1).
@@ -273,15 +291,27 @@ async fn receive(
     group: &Group,
     vote: Vote,
     mut incoming: IncomingSnapshot,
+    early: Option<EarlyStaging>,
     mut parts: Streaming<v1::SnapshotPart>,
 ) -> Result<v1::SnapshotReply, ReceiveError> {
-    while let Some(part) = next_part(&mut parts).await? {
-        match part {
-            Part::Data(data) => incoming.take(data).await?,
-            Part::Header(_) => return Err(Malformed("the snapshot has a second header").into()),
+    let complete = watch::Sender::new(Some(0));
+    let store = async {
+        while let Some(part) = next_part(&mut parts).await? {
+            match part {
+                Part::Data(data) => incoming.take(data).await?,
+                Part::Header(_) => return Err(Malformed("the snapshot has a second header").into()),
+            }
+            complete.send_replace(Some(incoming.complete_files()));
         }
-    }
-    let stored = Arc::new(incoming.finish().await?);
+        complete.send_replace(None);
+        Ok::<_, ReceiveError>(())
+    };
+    let stage = async {
+        let Some(early) = early else { return Ok(None) };
+        Ok(Box::pin(early.run(group, complete.subscribe())).await)
+    };
+    let ((), staging) = tokio::try_join!(biased; store, stage)?;
+    let stored = Arc::new(incoming.finish(staging).await?);
     install(group, vote, stored.manifest(), SnapshotContent::Stored(Arc::clone(&stored))).await
 }
 

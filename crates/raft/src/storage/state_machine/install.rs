@@ -1,13 +1,12 @@
 //! Installs a received snapshot in the state machine.
 
 use std::io;
-use std::sync::Arc;
 
 use annulus_wal::StreamId;
 
 use super::{StateMachine, check_version, publish_lineage};
 use crate::snapshot::files::invalid;
-use crate::snapshot::install::{stage, switch};
+use crate::snapshot::install::{Staging, stage, switch};
 use crate::snapshot::{SnapshotContent, retained};
 use crate::types::entry_id;
 
@@ -25,10 +24,11 @@ impl StateMachine {
         if manifest.state.is_upgraded() && !self.state.is_upgraded() {
             self.log.upgrade_version().await?;
         }
-        let (import, dir) = (Arc::clone(&self.machine).import(), stored.snapshot_dir().path());
+        let begun = stored.staging.lock().take().unwrap_or_else(|| Staging::new(&self.machine));
+        let dir = stored.snapshot_dir().path();
         let period = self.store.throttle.begin();
         // Staged rows are invisible, so the files must be durable only by the time they are retained.
-        let staging = stage(&self.store, &self.engine, dir, manifest, import, period);
+        let staging = stage(&self.store, &self.engine, dir, manifest, begun, period);
         let (synced, staged) = tokio::join!(biased; retained::sync(&stored), staging);
         synced?;
         let staged = staged?;

@@ -21,6 +21,7 @@ const FILE_BYTES: u64 = 40_000;
 /// At this rate the second file follows four seconds after the first.
 const RATE: u64 = FILE_BYTES / 4;
 const DISK_BYTES: u64 = 1 << 30;
+const RESERVE_BYTES: u64 = 10 << 20;
 
 #[derive(Clone, Copy, Debug)]
 enum Break {
@@ -115,6 +116,27 @@ async fn joins_from(cluster: &TestCluster, leader: u32, to: (ReplicaId, NodeId),
     assert_eq!(cluster.group(leader).verify(to, TIMEOUT).await, Ok(true));
     assert_eq!(dirs(cluster, 4).len(), 1, "only the retained snapshot stays");
     assert_eq!(dirs(cluster, leader), [] as [PathBuf; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_are_staged_once_and_during_the_transfer_if_two_attempts_fit() {
+    for (free_bytes, is_early) in [(DISK_BYTES, true), (2 * RESERVE_BYTES + 6 * FILE_BYTES, false)]
+    {
+        let cluster = Box::pin(node_4_is_new(616, Weakened::default())).await;
+        write(&cluster, 1, 1).await;
+        cluster.host(1).stores.snapshots.throttle.set_rate(RATE);
+        cluster.host(4).set_disk_reserve(RESERVE_BYTES);
+        cluster.disk(4).set_space(free_bytes, DISK_BYTES);
+        let activity = &cluster.host(4).stores.snapshots.activity;
+        let staged_files = || activity.of(GROUP).copied_bytes / FILE_BYTES;
+        tokio::join!(seed(&cluster, 1, member_of(4)), async {
+            until_first_file_arrives(&cluster, 4).await;
+            assert_eq!(staged_files(), u64::from(is_early), "{free_bytes} bytes are free");
+            assert!(cluster.registers(4).is_empty(), "staged rows are visible");
+        });
+        assert_eq!(staged_files(), 1, "{free_bytes} bytes are free");
+        joins_from(&cluster, 1, member_of(4), 1).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +262,7 @@ async fn files_expire_on_both_nodes() {
 async fn files_go_first_on_a_tight_disk() {
     for node in [1, 4] {
         let cluster = Box::pin(with_broken_seed(610)).await;
-        cluster.host(node).set_disk_reserve(10 << 20);
+        cluster.host(node).set_disk_reserve(RESERVE_BYTES);
         cluster.disk(node).set_space(25 << 20, DISK_BYTES);
         pass(ms(3_000)).await;
         assert_eq!(dirs(&cluster, node).len(), 1, "node {node} has room");

@@ -13,6 +13,7 @@ use super::{ReceiveError, check_free};
 use crate::snapshot::files::{
     CHUNK_BYTES, FileEntry, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot, verify_file,
 };
+use crate::snapshot::install::Staging;
 use crate::snapshot::store::SnapshotDir;
 use crate::snapshot::store::partial::FileSet;
 use crate::snapshot::throttle::ThrottlePeriod;
@@ -50,6 +51,11 @@ impl IncomingSnapshot {
             buffer: BytesMut::new(),
             min_free_bytes,
         }
+    }
+
+    /// The number of files at the start of the manifest that are complete.
+    pub(super) fn complete_files(&self) -> usize {
+        self.missing.front().map_or(self.manifest.files.len(), |(position, _)| *position as usize)
     }
 
     pub(super) async fn take(&mut self, data: v1::SnapshotData) -> Result<(), ReceiveError> {
@@ -106,14 +112,19 @@ impl IncomingSnapshot {
         Ok(writer)
     }
 
-    /// Checks that all files have arrived, then verifies them on disk. A retry sends only those that fail.
-    pub(super) async fn finish(self) -> Result<StoredSnapshot, ReceiveError> {
+    /// Checks that all files have arrived, then verifies those on disk that `staging` has not read. A retry sends only
+    /// those that fail.
+    pub(super) async fn finish(
+        self,
+        staging: Option<Staging>,
+    ) -> Result<StoredSnapshot, ReceiveError> {
         if !self.missing.is_empty() {
             return Err(ReceiveError::Incomplete);
         }
         let (store, dir) = (self.snapshot_dir.store(), self.snapshot_dir.path());
         let mut corrupt = None;
-        for (position, entry) in self.manifest.positions() {
+        let staged_files = staging.as_ref().map_or(0, |staging| staging.files);
+        for (position, entry) in self.manifest.positions().skip(staged_files) {
             let on_progress = || store.activity.copied(self.manifest.group, 0);
             match verify_file(store, dir, entry, on_progress).await {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -129,6 +140,8 @@ impl IncomingSnapshot {
         if let Some(needed) = self.min_free_bytes {
             check_free(store, needed.saturating_sub(BLOCK_BYTES), None).await?;
         }
-        Ok(StoredSnapshot::new(self.snapshot_dir, self.manifest))
+        let stored = StoredSnapshot::new(self.snapshot_dir, self.manifest);
+        *stored.staging.lock() = staging;
+        Ok(stored)
     }
 }
