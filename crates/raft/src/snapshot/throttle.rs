@@ -164,7 +164,7 @@ impl Throttle {
         }
     }
 
-    /// Like [`Self::pass`], for a chunk that is exported for a transfer, or installed after one.
+    /// Like [`Self::pass`], for a chunk that is exported for a transfer, or installed during or after one.
     pub(crate) async fn pass_local(&self, bytes: u64, period: ThrottlePeriod) {
         self.pass(bytes.div_ceil(LOCAL_RATE_FACTOR), period).await;
     }

@@ -41,7 +41,7 @@ async fn slow_snapshot_outlasts_the_limit_and_reports_its_progress() {
     let watching = async {
         pass(ms(1_200)).await;
         let early = group.copies()[0];
-        pass(LIMIT).await;
+        pass(ms(3_500)).await;
         (early, group.copies()[0])
     };
     let (sent, (early, late)) = tokio::join!(group.seed(member_of(4), LIMIT, true), watching);

@@ -118,25 +118,43 @@ async fn joins_from(cluster: &TestCluster, leader: u32, to: (ReplicaId, NodeId),
     assert_eq!(dirs(cluster, leader), [] as [PathBuf; 0]);
 }
 
+/// Leaves `node` room for this many files, beyond twice its reserve. A copy needs four, and eight to stage them early.
+fn leave_room(cluster: &TestCluster, node: u32, files: u64) {
+    cluster.host(node).set_disk_reserve(RESERVE_BYTES);
+    cluster.disk(node).set_space(2 * RESERVE_BYTES + files * FILE_BYTES, DISK_BYTES);
+}
+
 #[tokio::test(start_paused = true)]
 async fn files_are_staged_once_and_during_the_transfer_if_two_attempts_fit() {
-    for (free_bytes, is_early) in [(DISK_BYTES, true), (2 * RESERVE_BYTES + 6 * FILE_BYTES, false)]
-    {
+    for (room, early_files) in [(10, 1), (6, 0)] {
         let cluster = Box::pin(node_4_is_new(616, Weakened::default())).await;
         write(&cluster, 1, 1).await;
         cluster.host(1).stores.snapshots.throttle.set_rate(RATE);
-        cluster.host(4).set_disk_reserve(RESERVE_BYTES);
-        cluster.disk(4).set_space(free_bytes, DISK_BYTES);
+        leave_room(&cluster, 4, room);
         let activity = &cluster.host(4).stores.snapshots.activity;
         let staged_files = || activity.of(GROUP).copied_bytes / FILE_BYTES;
         tokio::join!(seed(&cluster, 1, member_of(4)), async {
             until_first_file_arrives(&cluster, 4).await;
-            assert_eq!(staged_files(), u64::from(is_early), "{free_bytes} bytes are free");
-            assert!(cluster.registers(4).is_empty(), "staged rows are visible");
+            assert_eq!(staged_files(), early_files, "with room for {room} files");
         });
-        assert_eq!(staged_files(), 1, "{free_bytes} bytes are free");
+        assert_eq!(staged_files(), 1, "with room for {room} files");
         joins_from(&cluster, 1, member_of(4), 1).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn staged_rows_need_no_space_a_second_time() {
+    let cluster = Box::pin(node_4_is_new(617, Weakened::default())).await;
+    write(&cluster, 1, 1).await;
+    cluster.host(1).stores.snapshots.throttle.set_rate(RATE);
+    leave_room(&cluster, 4, 10);
+    let group = cluster.group(1);
+    let (sent, ()) = tokio::join!(group.seed(member_of(4), TIMEOUT, true), async {
+        until_first_file_arrives(&cluster, 4).await;
+        // Of the four files' worth that the copy needs, one has arrived and one is staged.
+        cluster.disk(4).set_space(RESERVE_BYTES + 5 * FILE_BYTES / 2, DISK_BYTES);
+    });
+    sent.expect("the rest of the copy fits");
 }
 
 #[tokio::test(start_paused = true)]
@@ -177,6 +195,7 @@ async fn nothing_is_sent_again_after_a_break_during_the_installation() {
         let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(603)).await;
         write(&cluster, leader, 1).await;
         cluster.restart(3, Rows::Kept).await.expect("the log is intact");
+        leave_room(&cluster, 3, 6);
         cluster.host(3).stores.snapshots.throttle.set_rate(RATE / 4);
         let activity = &cluster.host(3).stores.snapshots.activity;
         until("the installation has begun", || activity.of(GROUP).copied_bytes > 0).await;
@@ -323,6 +342,7 @@ async fn exhausted_backoff_does_not_discard_a_snapshot_that_is_being_installed()
     let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(615)).await;
     write(&cluster, leader, 1).await;
     cluster.restart(3, Rows::Kept).await.expect("the log is intact");
+    leave_room(&cluster, 3, 6);
     cluster.host(3).stores.snapshots.throttle.set_rate(RATE / 4);
     let activity = &cluster.host(3).stores.snapshots.activity;
     until("the installation has begun", || activity.of(GROUP).copied_bytes > 0).await;

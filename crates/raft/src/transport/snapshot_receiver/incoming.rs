@@ -31,6 +31,8 @@ pub(super) struct IncomingSnapshot {
     period: ThrottlePeriod,
     /// The free space that the rest of the transfer and the installation need, if they must keep the reserve.
     min_free_bytes: Option<u64>,
+    /// The group's count of copied bytes before any of this snapshot was staged.
+    copied_before: u64,
 }
 
 impl IncomingSnapshot {
@@ -45,6 +47,7 @@ impl IncomingSnapshot {
         Self {
             missing: missing.collect(),
             period: snapshot_dir.store().throttle.begin(),
+            copied_before: snapshot_dir.store().activity.of(manifest.group).copied_bytes,
             snapshot_dir,
             manifest,
             writer: None,
@@ -106,10 +109,16 @@ impl IncomingSnapshot {
             Ok(writer)
         };
         let writer = store.run(write).await?;
-        if let Some(needed) = self.min_free_bytes {
-            check_free(&store, needed, None).await?;
-        }
+        self.check_reserve(0).await?;
         Ok(writer)
+    }
+
+    /// Checks that the rest of the copy keeps the reserve, if it must. Staged rows have taken their space already.
+    async fn check_reserve(&self, slack_bytes: u64) -> Result<(), ReceiveError> {
+        let Some(needed) = self.min_free_bytes else { return Ok(()) };
+        let store = self.snapshot_dir.store();
+        let staged_bytes = store.activity.of(self.manifest.group).copied_bytes - self.copied_before;
+        check_free(store, needed.saturating_sub(staged_bytes + slack_bytes), None).await.map(drop)
     }
 
     /// Checks that all files have arrived, then verifies those on disk that `staging` has not read. A retry sends only
@@ -137,9 +146,7 @@ impl IncomingSnapshot {
         if let Some(id) = corrupt {
             return Err(ReceiveError::Corrupt(id));
         }
-        if let Some(needed) = self.min_free_bytes {
-            check_free(store, needed.saturating_sub(BLOCK_BYTES), None).await?;
-        }
+        self.check_reserve(BLOCK_BYTES).await?;
         let stored = StoredSnapshot::new(self.snapshot_dir, self.manifest);
         *stored.staging.lock() = staging;
         Ok(stored)
