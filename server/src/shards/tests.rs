@@ -276,7 +276,10 @@ fn fill(fixture: &Fixture, files: Files) -> Box<dyn Import> {
 }
 
 fn install(fixture: &Fixture, files: Files) {
-    let mut import = fill(fixture, files);
+    switch_to(fixture, fill(fixture, files));
+}
+
+fn switch_to(fixture: &Fixture, mut import: Box<dyn Import>) {
     let mut batch = Batch::default();
     import.switch(&mut batch).unwrap();
     fixture.engine.apply(batch).unwrap();
@@ -336,6 +339,18 @@ fn installing_a_snapshot_recreates_the_shards_under_new_key_prefixes() {
     let version = source.read("key 1").value.unwrap().revision;
     let outcome = target.apply(vec![(shard, cas("key 1", Expect::Version(version), "third"))]);
     assert!(matches!(outcome[0], Outcome::Done { .. }), "{outcome:?}");
+}
+
+#[test]
+fn entries_that_are_applied_while_a_snapshot_is_staged_do_not_mix_with_it() {
+    let (source, mut target) = (two_shards(), Fixture::new());
+    let import = fill(&target, files_of(&source));
+    target.apply(vec![(SHARD, put("key 1", "only here"))]);
+    assert_eq!(target.shards.sweep().unwrap(), 0);
+    assert_eq!(target.read("key 1").value.unwrap().value.as_ref(), b"only here");
+    assert_eq!(target.read("key 2").value, None);
+    switch_to(&target, import);
+    assert_eq!(files_of(&target), files_of(&source));
 }
 
 #[test]
