@@ -139,6 +139,15 @@ pub fn space_for_copies(snapshot_bytes: u64, is_crash_safe: bool) -> u64 {
     snapshot_bytes.saturating_mul(2).saturating_add(temporary_bytes)
 }
 
+/// Like [`space_for_copies`], for a rebalance. It leaves the reserve, and a second one for new writes, which the
+/// engine's temporary files may use.
+#[must_use]
+pub fn space_for_rebalance(snapshot_bytes: u64, reserve_bytes: u64, is_crash_safe: bool) -> u64 {
+    let peak = space_for_copies(snapshot_bytes, is_crash_safe);
+    let lasting = snapshot_bytes.saturating_mul(2).saturating_add(reserve_bytes);
+    peak.max(lasting).saturating_add(reserve_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

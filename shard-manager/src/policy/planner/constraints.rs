@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_types::disk::{COMPACTION_BYTES, space_for_copies};
+use annulus_types::disk::{COMPACTION_BYTES, space_for_copies, space_for_rebalance};
 use annulus_types::{GroupId, NodeId};
 
 use super::model::{Priority, Step, StepKind};
@@ -83,8 +83,7 @@ impl Disk {
         let needed = match margin {
             Margin::QuarterReserve => peak.saturating_add(reserve / 4),
             Margin::Reserve => peak.saturating_add(reserve),
-            // The engine's temporary files may use the second reserve.
-            Margin::TwoReserves => peak.max(2 * incoming + reserve).saturating_add(reserve),
+            Margin::TwoReserves => space_for_rebalance(incoming, reserve, self.is_crash_safe),
         };
         // The compaction of the node's other data may use most of the reserve, but that of a small disk can be too little.
         let floor = if margin == Margin::QuarterReserve { 0 } else { reserve / 4 };

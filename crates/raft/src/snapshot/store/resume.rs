@@ -13,10 +13,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use annulus_runtime::Disk;
+use annulus_types::disk::space_for_rebalance;
 
 use super::kept::ExportSlot;
 use super::partial::{FileSet, PARTIAL_PREFIX};
-use super::{SnapshotDir, SnapshotStore, space_for_copies};
+use super::{SnapshotDir, SnapshotStore};
 use crate::snapshot::files::{MANIFEST, Manifest, file_name};
 
 /// The maximum number of exports that a node keeps. A further one replaces the oldest.
@@ -126,12 +127,13 @@ impl SnapshotStore {
         }
         // The query fails on a disk that is too full for the snapshot directory.
         let free = self.space().await.map_or(0, |space| space.free);
-        let min_free = self.tight_bytes() + self.space_for_incoming();
+        let free = free.saturating_sub(self.space_for_incoming());
+        let is_tight = free < self.tight_bytes();
+        let reserve = self.reserve_bytes();
         let is_in_the_way = |manifest: &Manifest| {
-            free < min_free
-                .saturating_add(space_for_copies(manifest.bytes(), self.is_engine_crash_safe))
+            free < space_for_rebalance(manifest.bytes(), reserve, self.is_engine_crash_safe)
         };
-        self.release_kept(free < min_free, is_in_the_way).await
+        self.release_kept(is_tight, is_in_the_way).await
     }
 
     async fn release_kept(
@@ -150,7 +152,10 @@ impl SnapshotStore {
         if dirs.is_empty() {
             return Ok(());
         }
-        tracing::info!(count = dirs.len(), "deleting the files of interrupted snapshot transfers");
+        tracing::info!(
+            count = dirs.len(),
+            "deleting the files of interrupted snapshot transfers, which have expired or lack disk space"
+        );
         let disk = self.disk();
         self.run(move || {
             remove_dirs(disk.as_ref(), dirs);

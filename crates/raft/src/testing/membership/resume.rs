@@ -291,6 +291,17 @@ async fn files_go_first_on_a_tight_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn received_files_stay_while_the_manager_could_plan_their_move_again() {
+    let cluster = Box::pin(with_broken_seed(618)).await;
+    // A rebalance needs twice the reserve, and twice the snapshot's size.
+    leave_room(&cluster, 4, 3);
+    pass(ms(3_000)).await;
+    assert_eq!(dirs(&cluster, 4).len(), 1);
+    leave_room(&cluster, 4, 1);
+    until("the files are gone", || dirs(&cluster, 4).is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn files_make_room_for_other_work_only_if_that_suffices() {
     for node in [1, 4] {
         let cluster = Box::pin(with_broken_seed(611)).await;
