@@ -72,8 +72,8 @@ pub trait Import: Send {
 }
 
 /// Interprets operations. Calls are sequential and in log order, except [`Machine::export`], [`Machine::thin`],
-/// [`Machine::look_up_hints`], [`Machine::import`] with [`Import::rows`], and those that use an existing part, which may
-/// run at any time.
+/// [`Machine::look_up_hints`], [`Machine::import`] with [`Import::rows`], and those that use an existing part, which
+/// may run at any time.
 pub trait Machine: Send + Sync + 'static {
     /// Applies the operations of one log entry, adding changes to `batch` and returning one reply per operation. An
     /// entry that only advances the group's replicated clock has no operations (W5).

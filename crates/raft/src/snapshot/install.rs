@@ -75,7 +75,8 @@ pub(crate) struct Staging {
     import: Box<dyn Import>,
     /// The number of files that were read completely, and matched their checksums.
     pub(crate) files: usize,
-    bytes: usize,
+    /// The size of their row names and values.
+    pub(crate) bytes: usize,
 }
 
 impl Staging {

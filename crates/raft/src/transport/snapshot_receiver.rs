@@ -193,13 +193,15 @@ impl SnapshotReceiver {
             resumed.ok_or(ReceiveError::NotHeld)?
         };
         let dir = snapshot_dir.path().to_owned();
+        let min_free_bytes = keeps_reserve.then_some(needed);
+        let incoming =
+            IncomingSnapshot::new(snapshot_dir, manifest.clone(), &skipped, min_free_bytes);
         let early = (skipped.is_empty() && self.can_stage_early(free)).then(|| EarlyStaging {
             engine: Arc::clone(&self.engine),
             dir: dir.clone(),
-            manifest: manifest.clone(),
+            manifest,
+            staged_bytes: Arc::clone(&incoming.staged_bytes),
         });
-        let min_free_bytes = keeps_reserve.then_some(needed);
-        let incoming = IncomingSnapshot::new(snapshot_dir, manifest, &skipped, min_free_bytes);
         let received = receive(&group, vote, incoming, early, parts).await;
         if !received.as_ref().is_err_and(ReceiveError::is_resumable) {
             self.snapshots.discard_partial(&dir);
@@ -207,10 +209,12 @@ impl SnapshotReceiver {
         received
     }
 
-    /// Whether a retry would fit beside the rows that a broken transfer has staged, which take a while to free.
+    /// Whether a retry would fit beside the rows that a broken transfer has staged, which take a while to free. Never
+    /// with sled, whose rows take an unknown multiple of their size.
     fn can_stage_early(&self, free: u64) -> bool {
         let for_two_attempts = self.snapshots.space_for_incoming().saturating_mul(2);
-        free >= self.snapshots.tight_bytes().saturating_add(for_two_attempts)
+        self.snapshots.is_engine_crash_safe
+            && free >= self.snapshots.tight_bytes().saturating_add(for_two_attempts)
     }
 
     /// Checks the header for a rolled-back or copied data directory of the sender, as for a ping (N1).

@@ -4,8 +4,9 @@
 //!
 //! - A snapshot or a backup that lacks space deletes them, if it then fits.
 //! - All are deleted once less than twice the reserve is free, which is before the node limits its log (N4).
-//! - A partial snapshot is deleted unless the whole copy would still fit beside it. The manager plans with the free
-//!   space that nodes report, so it would otherwise refuse to repeat the move.
+//! - A partial snapshot is deleted unless a rebalance of the whole copy would still fit beside it. The manager plans
+//!   with the free space that nodes report, so it would otherwise refuse to repeat the move. On a small disk it also
+//!   leaves room to compact other data, and may then wait until the files expire.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -127,8 +128,9 @@ impl SnapshotStore {
         }
         // The query fails on a disk that is too full for the snapshot directory.
         let free = self.space().await.map_or(0, |space| space.free);
-        let free = free.saturating_sub(self.space_for_incoming());
-        let is_tight = free < self.tight_bytes();
+        let incoming = self.space_for_incoming();
+        let is_tight = free < self.tight_bytes() + incoming;
+        let free = free.saturating_sub(incoming);
         let reserve = self.reserve_bytes();
         let is_in_the_way = |manifest: &Manifest| {
             free < space_for_rebalance(manifest.bytes(), reserve, self.is_engine_crash_safe)

@@ -118,7 +118,7 @@ async fn joins_from(cluster: &TestCluster, leader: u32, to: (ReplicaId, NodeId),
     assert_eq!(dirs(cluster, leader), [] as [PathBuf; 0]);
 }
 
-/// Leaves `node` room for this many files, beyond twice its reserve. A copy needs four, and eight to stage them early.
+/// Leaves `node` room for this many files, beyond twice its reserve. Staging them early takes eight.
 fn leave_room(cluster: &TestCluster, node: u32, files: u64) {
     cluster.host(node).set_disk_reserve(RESERVE_BYTES);
     cluster.disk(node).set_space(2 * RESERVE_BYTES + files * FILE_BYTES, DISK_BYTES);
@@ -291,7 +291,7 @@ async fn files_go_first_on_a_tight_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn received_files_stay_while_the_manager_could_plan_their_move_again() {
+async fn received_files_stay_while_a_rebalance_fits_beside_them() {
     let cluster = Box::pin(with_broken_seed(618)).await;
     // A rebalance needs twice the reserve, and twice the snapshot's size.
     leave_room(&cluster, 4, 3);

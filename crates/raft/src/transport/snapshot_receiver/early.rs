@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_engine::Engine;
 use tokio::sync::watch;
@@ -17,6 +18,8 @@ pub(super) struct EarlyStaging {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) dir: PathBuf,
     pub(super) manifest: Manifest,
+    /// Updated after each file.
+    pub(super) staged_bytes: Arc<AtomicU64>,
 }
 
 impl EarlyStaging {
@@ -42,9 +45,11 @@ impl EarlyStaging {
                 Ok(advanced) => staging = advanced,
                 Err(error) => {
                     tracing::info!(group = %group.id(), %error, "cannot stage a snapshot during its transfer");
+                    self.staged_bytes.store(0, Ordering::Relaxed);
                     return None;
                 }
             }
+            self.staged_bytes.store(staging.bytes as u64, Ordering::Relaxed);
         }
     }
 }

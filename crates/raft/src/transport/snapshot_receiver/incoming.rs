@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_peers::Malformed;
 use annulus_proto::v1;
@@ -31,8 +32,8 @@ pub(super) struct IncomingSnapshot {
     period: ThrottlePeriod,
     /// The free space that the rest of the transfer and the installation need, if they must keep the reserve.
     min_free_bytes: Option<u64>,
-    /// The group's count of copied bytes before any of this snapshot was staged.
-    copied_before: u64,
+    /// The size of this snapshot's rows that are in the engine already.
+    pub(super) staged_bytes: Arc<AtomicU64>,
 }
 
 impl IncomingSnapshot {
@@ -47,7 +48,7 @@ impl IncomingSnapshot {
         Self {
             missing: missing.collect(),
             period: snapshot_dir.store().throttle.begin(),
-            copied_before: snapshot_dir.store().activity.of(manifest.group).copied_bytes,
+            staged_bytes: Arc::default(),
             snapshot_dir,
             manifest,
             writer: None,
@@ -117,7 +118,7 @@ impl IncomingSnapshot {
     async fn check_reserve(&self, slack_bytes: u64) -> Result<(), ReceiveError> {
         let Some(needed) = self.min_free_bytes else { return Ok(()) };
         let store = self.snapshot_dir.store();
-        let staged_bytes = store.activity.of(self.manifest.group).copied_bytes - self.copied_before;
+        let staged_bytes = self.staged_bytes.load(Ordering::Relaxed);
         check_free(store, needed.saturating_sub(staged_bytes + slack_bytes), None).await.map(drop)
     }
 
