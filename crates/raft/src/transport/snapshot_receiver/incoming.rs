@@ -32,7 +32,7 @@ pub(super) struct IncomingSnapshot {
     period: ThrottlePeriod,
     /// The free space that the rest of the transfer and the installation need, if they must keep the reserve.
     min_free_bytes: Option<u64>,
-    /// The size of this snapshot's rows that are in the engine already.
+    /// The size of the rows of the files that are completely staged.
     pub(super) staged_bytes: Arc<AtomicU64>,
 }
 
