@@ -62,6 +62,7 @@ use self::files::{
     CHUNK_BYTES, FileEntry, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot, file_head,
     put_row,
 };
+use self::install::Staging;
 use self::store::{SnapshotDir, SnapshotStore};
 use self::throttle::{ExportPace, ThrottlePeriod};
 use crate::machine::Machine;
@@ -75,8 +76,10 @@ pub(crate) enum SnapshotContent {
     MetadataOnly,
     /// Point-in-time views of the engine, which are written to files on demand.
     View(Arc<SnapshotView>),
-    /// Files received from the leader, or the leader's kept export.
+    /// The leader's kept export.
     Stored(Arc<StoredSnapshot>),
+    /// Files received from the leader, with the import if the receiver has begun one. The state machine takes it.
+    Received(Arc<StoredSnapshot>, Arc<Mutex<Option<Staging>>>),
 }
 
 impl SnapshotContent {
@@ -85,8 +88,13 @@ impl SnapshotContent {
         match self {
             Self::MetadataOnly => Err(io::Error::other("too many snapshots are in progress")),
             Self::View(view) => view.files().await,
-            Self::Stored(stored) => Ok(Arc::clone(stored)),
+            Self::Stored(stored) | Self::Received(stored, _) => Ok(Arc::clone(stored)),
         }
+    }
+
+    pub(crate) fn take_staging(&self) -> Option<Staging> {
+        let Self::Received(_, staging) = self else { return None };
+        staging.lock().take()
     }
 }
 
@@ -96,6 +104,7 @@ impl fmt::Debug for SnapshotContent {
             Self::MetadataOnly => "Described",
             Self::View(_) => "Taken",
             Self::Stored(_) => "Stored",
+            Self::Received(..) => "Received",
         })
     }
 }

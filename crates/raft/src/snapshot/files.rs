@@ -25,9 +25,7 @@ use annulus_runtime::{Disk, DiskFile, Open};
 use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::type_config::alias::SnapshotMetaOf;
-use parking_lot::Mutex;
 
-use super::install::Staging;
 use super::store::partial::FileSet;
 use super::store::{SnapshotDir, SnapshotStore};
 use crate::types::group_state::GroupState;
@@ -357,14 +355,12 @@ pub struct FileCursor {
 pub(crate) struct StoredSnapshot {
     snapshot_dir: SnapshotDir,
     manifest: Manifest,
-    /// The import that the receiver has begun, until the state machine continues it.
-    pub(crate) staging: Mutex<Option<Staging>>,
 }
 
 impl StoredSnapshot {
     /// `snapshot_dir` must hold the manifest and all of its files.
     pub(crate) fn new(snapshot_dir: SnapshotDir, manifest: Manifest) -> Self {
-        Self { snapshot_dir, manifest, staging: Mutex::new(None) }
+        Self { snapshot_dir, manifest }
     }
 
     /// Completes a snapshot by writing its manifest.
@@ -373,7 +369,7 @@ impl StoredSnapshot {
         let encoded = manifest.encode();
         let write = move || disk.open(&path, Open::CreateNew)?.write_all_at(&encoded, 0);
         snapshot_dir.store().run(write).await?;
-        Ok(Self::new(snapshot_dir, manifest))
+        Ok(Self { snapshot_dir, manifest })
     }
 
     pub(crate) fn manifest(&self) -> &Manifest {

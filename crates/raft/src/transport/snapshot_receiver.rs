@@ -39,6 +39,7 @@ use annulus_types::disk::{JOURNAL_BYTES, space_for_copies};
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use openraft::RaftState;
 use openraft::storage::Snapshot;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
@@ -315,8 +316,10 @@ async fn receive(
         Ok(Box::pin(early.run(group, complete.subscribe())).await)
     };
     let ((), staging) = tokio::try_join!(biased; store, stage)?;
-    let stored = Arc::new(incoming.finish(staging).await?);
-    install(group, vote, stored.manifest(), SnapshotContent::Stored(Arc::clone(&stored))).await
+    let staged_files = staging.as_ref().map_or(0, |staging| staging.files);
+    let stored = Arc::new(incoming.finish(staged_files).await?);
+    let content = SnapshotContent::Received(Arc::clone(&stored), Arc::new(Mutex::new(staging)));
+    install(group, vote, stored.manifest(), content).await
 }
 
 async fn next_part(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, ReceiveError> {

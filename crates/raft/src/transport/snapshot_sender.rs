@@ -122,7 +122,9 @@ impl SnapshotSender {
                 SnapshotContent::View(view) => {
                     self.send(&self.export(&view, &watch).await?, &watch).await
                 }
-                SnapshotContent::Stored(files) => self.resume(files, &watch).await,
+                SnapshotContent::Stored(files) | SnapshotContent::Received(files, _) => {
+                    self.resume(files, &watch).await
+                }
                 SnapshotContent::MetadataOnly => Err(SendError::Busy),
             }
         });

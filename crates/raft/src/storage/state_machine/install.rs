@@ -24,7 +24,7 @@ impl StateMachine {
         if manifest.state.is_upgraded() && !self.state.is_upgraded() {
             self.log.upgrade_version().await?;
         }
-        let begun = stored.staging.lock().take().unwrap_or_else(|| Staging::new(&self.machine));
+        let begun = content.take_staging().unwrap_or_else(|| Staging::new(&self.machine));
         let dir = stored.snapshot_dir().path();
         let period = self.store.throttle.begin();
         // Staged rows are invisible, so the files must be durable only by the time they are retained.

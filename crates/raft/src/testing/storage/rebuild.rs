@@ -191,9 +191,8 @@ async fn received(machine: &StateMachine, index: u64) -> SnapshotContent {
     let last = EntryId { term: 1, leader: ReplicaId(0), index };
     let state = GroupState { applied: Some(log_id(last)), ..GroupState::default() };
     let manifest = Manifest { group, state, files: vec![writer.finish(1)] };
-    SnapshotContent::Stored(Arc::new(
-        StoredSnapshot::seal(snapshot_dir, manifest).await.expect("the disk works"),
-    ))
+    let stored = StoredSnapshot::seal(snapshot_dir, manifest).await.expect("the disk works");
+    SnapshotContent::Received(Arc::new(stored), Arc::default())
 }
 
 /// The disk operations that retain a snapshot: syncing file, manifest and directory, a rename, and two more syncs.

@@ -14,7 +14,6 @@ use super::{ReceiveError, check_free};
 use crate::snapshot::files::{
     CHUNK_BYTES, FileEntry, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot, verify_file,
 };
-use crate::snapshot::install::Staging;
 use crate::snapshot::store::SnapshotDir;
 use crate::snapshot::store::partial::FileSet;
 use crate::snapshot::throttle::ThrottlePeriod;
@@ -122,18 +121,14 @@ impl IncomingSnapshot {
         check_free(store, needed.saturating_sub(staged_bytes + slack_bytes), None).await.map(drop)
     }
 
-    /// Checks that all files have arrived, then verifies those on disk that `staging` has not read. A retry sends only
-    /// those that fail.
-    pub(super) async fn finish(
-        self,
-        staging: Option<Staging>,
-    ) -> Result<StoredSnapshot, ReceiveError> {
+    /// Checks that all files have arrived, then verifies them on disk, except the first `staged_files`, which were read
+    /// already. A retry sends only those that fail.
+    pub(super) async fn finish(self, staged_files: usize) -> Result<StoredSnapshot, ReceiveError> {
         if !self.missing.is_empty() {
             return Err(ReceiveError::Incomplete);
         }
         let (store, dir) = (self.snapshot_dir.store(), self.snapshot_dir.path());
         let mut corrupt = None;
-        let staged_files = staging.as_ref().map_or(0, |staging| staging.files);
         for (position, entry) in self.manifest.positions().skip(staged_files) {
             let on_progress = || store.activity.copied(self.manifest.group, 0);
             match verify_file(store, dir, entry, on_progress).await {
@@ -148,8 +143,6 @@ impl IncomingSnapshot {
             return Err(ReceiveError::Corrupt(id));
         }
         self.check_reserve(BLOCK_BYTES).await?;
-        let stored = StoredSnapshot::new(self.snapshot_dir, self.manifest);
-        *stored.staging.lock() = staging;
-        Ok(stored)
+        Ok(StoredSnapshot::new(self.snapshot_dir, self.manifest))
     }
 }
