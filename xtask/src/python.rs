@@ -124,7 +124,9 @@ impl Python {
         }
         std::fs::create_dir_all(&tree)?;
         let output = format!("--output={RELEASED_DIRECTORY}/source.tar");
-        let archive = ["archive", &output, "--", commit, "client/python", "proto", REQUIREMENTS];
+        // A test runs the examples of a guide.
+        let archive =
+            ["archive", &output, "--", commit, "client/python", "docs", "proto", REQUIREMENTS];
         step::output(Command::new("git").args(archive).current_dir(&root)).with_context(|| {
             format!(
                 "cannot read the commit {commit}; a shallow clone needs `git fetch --unshallow`"
