@@ -68,7 +68,7 @@ def check_wheels(artifacts: Path, cleanup: ExitStack) -> None:
     run("venv/bin/kvctl", "version", env=environment())
     run("venv/bin/annulus", "demo", env=environment())
 
-    conftest, tests = code_blocks("docs/testing-applications.md", "python")
+    conftest, tests, _ = code_blocks("docs/testing-applications.md", "python")
     Path("conftest.py").write_text(conftest)
     Path("test_visits.py").write_text(tests)
     assert f"{2 * WORKERS} passed" in run(*PYTEST, "--dist=each", "test_visits.py", env=environment())

@@ -26,7 +26,7 @@ def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
     env = os.environ | {"ANNULUS_BIN": os.path.abspath(os.environ["ANNULUS_BIN"])}
     command = [sys.executable, "-m", "pytest", "-W", "error"]
     result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=3 * PATIENCE)
-    assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout
+    assert result.returncode == 0 and "4 passed" in result.stdout, result.stdout
 
 
 @pytest.mark.parametrize("kill", [os.kill, os.killpg])

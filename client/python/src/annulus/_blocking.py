@@ -10,6 +10,7 @@ from . import aio
 from ._channel import File
 from ._cluster import Cluster, Token, credentials, parse_endpoints
 from ._runtime import Threads, run
+from ._transact import check_finished, check_function
 from ._types import Duration, Event, Fence, Leader
 
 P = ParamSpec("P")
@@ -186,12 +187,15 @@ class Keys:
         self, function: Callable[[Transaction], T], *, fence: Fence | None = None, timeout: Duration | None = None
     ) -> T:
         async def adapted(tx: aio.Transaction) -> T:
-            result = function(Transaction(tx))
+            blocking = Transaction(tx)
+            result = function(blocking)
             if inspect.iscoroutine(result):
                 result.close()
                 raise TypeError("transact in the blocking client needs a plain function; `async def` needs annulus.aio")
+            check_finished(result, blocking)
             return result
 
+        check_function(function)
         return run(aio.Keys.transact(self._inner, adapted, fence=fence, timeout=timeout))
 
     transact.__doc__ = aio.Keys.transact.__doc__

@@ -14,6 +14,7 @@ from typing import Any
 
 import grpc
 
+from ._clock import skew
 from ._errors import BadRequest, invalid
 from ._runtime import Runtime
 
@@ -107,6 +108,8 @@ class Channel:
         def start(request: Any, *, future: bool = False, **options: Any) -> Any:
             if (inner := self._inner) is None:
                 raise ValueError("the channel is closed")
+            if options.get("timeout") is not None:
+                options["timeout"] += skew()
             stub = getattr(inner, kind)(*arguments)
             return (stub.future if future else stub)(request, **options)
 

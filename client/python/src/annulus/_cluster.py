@@ -16,7 +16,7 @@ import random
 import re
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -62,7 +62,11 @@ _WEAK_READS = {pb.CONSISTENCY_SESSION, pb.CONSISTENCY_BOUNDED, pb.CONSISTENCY_AN
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> list[str]:
-    names = [it.strip() for it in (endpoints.split(",") if isinstance(endpoints, str) else endpoints) if it.strip()]
+    given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    given = list(given) if isinstance(given, Iterable) else [given]
+    if not all(isinstance(it, str) for it in given):
+        raise TypeError(f'endpoints must be a str or a list of str, such as "localhost:7400", got {endpoints!r}')
+    names = [it.strip() for it in given if it.strip()]
     for name in names or [""]:
         match = re.fullmatch(r"(?:[\w.-]+|\[[\w:.%]+\]):([0-9]{1,5})", name)
         if not match or not 0 < int(match[1]) < 65536:
@@ -101,7 +105,10 @@ class _Bearer:
     def metadata(self) -> Metadata:
         if (token := self._token) is None:
             return ()
-        metadata = self._last = self._authorization(token() if callable(token) else token)
+        text = token() if callable(token) else token
+        if not isinstance(text, str):
+            raise TypeError(f"token must be a str, or a plain function that returns one, got {type(text).__name__}")
+        metadata = self._last = self._authorization(text)
         return metadata
 
     def background_metadata(self) -> Metadata:
@@ -147,6 +154,9 @@ class Cluster:
         self._discovery: Discovery | None = None
         self._process = os.getpid()
         self._warn_at = -math.inf
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("an annulus client cannot be pickled or deep-copied; connect in each process")
 
     @property
     def is_inherited(self) -> bool:
@@ -245,13 +255,16 @@ class Cluster:
                     return True
         return False
 
-    def check_process(self) -> None:
+    def check_owner(self) -> None:
+        """Refuses a caller in another process or event loop."""
         # A child would use the same operation ids as its parent, and its writes would pass for retries.
         if self.is_inherited:
             raise Closed("the client belongs to the parent process; connect after the fork")
+        if not self._is_closed:
+            self.runtime.check_caller()
 
     def check_open(self) -> None:
-        self.check_process()
+        self.check_owner()
         if self._is_closed:
             raise Closed("the client is closed")
 
@@ -310,7 +323,7 @@ class Cluster:
             )
         if not (router := self._router) or self._is_closed:
             return await self.call(method, request, reply, retry, writes=writes)
-        self.check_process()
+        self.check_owner()
         is_weak = not writes and request.header.consistency in _WEAK_READS
         nodes, shard = router.replicas() if is_weak else router.leaders, token * self.shards >> 32
         result: Any = None

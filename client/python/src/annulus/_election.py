@@ -43,7 +43,7 @@ class Observer:
                 self._watch = None
                 continue
             except Closed:
-                self._cluster.check_process()
+                self._cluster.check_owner()
                 break
             if event.kind == "synced":
                 self._is_listed = True

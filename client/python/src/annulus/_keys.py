@@ -9,9 +9,9 @@ from . import _pb as pb
 from . import _txn
 from ._cluster import Cluster, Reply
 from ._errors import BadRequest, OutcomeUnknown, Unavailable, Unimplemented, from_detail, invalid, needs_upgrade
-from ._ranges import Range
+from ._ranges import Range, to_bounds
 from ._session import Revisions
-from ._transact import Runs, Transaction
+from ._transact import Runs, Transaction, check_function
 from ._types import (
     Bounded,
     Committed,
@@ -27,10 +27,13 @@ from ._types import (
     NoOtherKeys,
     Put,
     TxnResult,
+    check_fence,
+    check_limit,
     routing_key,
     seconds,
     to_bytes,
     to_keys,
+    to_version,
     token_of,
     ttl_ms,
     verified,
@@ -104,10 +107,12 @@ class Keys:
         consistency: Consistency | None = None,
         timeout: Duration | None = None,
     ) -> AsyncIterator[Entry]:
-        """Yields the keys with `prefix`, from `start` up to but excluding `end`. `timeout` applies to each page."""
-        if limit is not None and limit < 0:
-            raise invalid("limit", f"must be at least 0, got {limit}")
-        request = pb.ScanRequest(range=_range(prefix, start, end), delimiter=to_bytes("delimiter", delimiter))
+        """Yields the keys with `prefix`, from `start` up to but excluding `end`. `timeout` applies to each page.
+
+        The bounds are whole keys, and `start` is the lower one even with `reverse`.
+        """
+        check_limit(limit)
+        request = pb.ScanRequest(range=_range(prefix, start, end, reverse), delimiter=to_bytes("delimiter", delimiter))
         request.reverse, request.unordered, request.keys_only = reverse, unordered, keys_only
         while limit != 0:
             request.header.CopyFrom(self._header(consistency))
@@ -169,6 +174,7 @@ class Keys:
         timeout: Duration | None = None,
     ) -> int:
         """Like `put`, but raises `PreconditionFailed` unless the key has `version`, or is absent if that is `None`."""
+        version = to_version(version)
         request = pb.CasRequest(key=to_bytes("key", key), expected_version=version, **_stored(value, ttl, lease))
         return (await self._write("Kv/Cas", request, pb.WriteReply, request.key, fence, timeout)).version
 
@@ -176,7 +182,7 @@ class Keys:
         self, key: Data, *, version: int | None = None, fence: Fence | None = None, timeout: Duration | None = None
     ) -> None:
         """Deletes a key if it exists. With a `version`, raises `PreconditionFailed` unless the key has it."""
-        request = pb.DeleteRequest(key=to_bytes("key", key), expected_version=version)
+        request = pb.DeleteRequest(key=to_bytes("key", key), expected_version=to_version(version))
         await self._write("Kv/Delete", request, pb.WriteReply, request.key, fence, timeout)
 
     async def expire(
@@ -213,6 +219,7 @@ class Keys:
     ) -> int:
         """Adds to a counter, and returns the sum. `ttl` applies only if the key has neither a TTL nor a lease."""
         key = to_bytes("key", key)
+        _txn.check_numbers(Incr(key, delta, min, max))
         method, request = (
             ("Kv/Incr", pb.IncrRequest(key=key, delta=delta, min=min, max=max))
             if ttl is None
@@ -248,7 +255,7 @@ class Keys:
         """Atomically changes keys that share a `{tag}`, if all conditions hold. Returns the version of the puts."""
         encoded, request = _txn.encode(items), pb.BatchRequest()
         if not encoded.items:
-            raise _txn.no_changes()
+            raise invalid("items", "of a batch must include a Put or Delete; use `txn` to check conditions only")
         for item in encoded.items:
             if item.kind == pb.TXN_KIND_INCR or item.keep_ttl:
                 raise invalid("items", "of a batch cannot include Incr or keep_ttl; use `txn`")
@@ -311,6 +318,8 @@ class Keys:
         that outlast it raise `PreconditionFailed`, or `Unavailable` if the call was still waiting for its turn among
         those of this client. `OutcomeUnknown` never causes a rerun.
         """
+        check_function(function)
+        check_fence(fence)
         return await Runs(self, fence, timeout).run(function)
 
     async def delete_range(
@@ -351,7 +360,7 @@ class Keys:
     async def _set_ttl(
         self, key: Data, ttl: Duration | None, version: int | None, fence: Fence | None, timeout: Duration | None
     ) -> int:
-        request = pb.ExpireRequest(key=to_bytes("key", key), ttl_ms=ttl_ms(ttl), expected_version=version)
+        request = pb.ExpireRequest(key=to_bytes("key", key), ttl_ms=ttl_ms(ttl), expected_version=to_version(version))
         return (await self._write("Kv/Expire", request, pb.WriteReply, request.key, fence, timeout)).version
 
     async def _scan_once(self, keys: Range, limit: int, reverse: bool, timeout: float) -> tuple[list[Entry], Range]:
@@ -400,6 +409,7 @@ class Keys:
         needs_reply: bool = False,
     ) -> Reply:
         if fence is not None:
+            check_fence(fence)
             request.header.fence.CopyFrom(pb.Fence(key=to_bytes("fence", fence.key), token=fence.token))
         try:
             if method == "Kv/Txn" and not request.items:
@@ -443,9 +453,9 @@ def _whole_tags(keys: list[bytes]) -> list[bytes]:
     return [it for it in keys[:_MAX_KEYS] if routing_key(it) != divided] or keys[:_MAX_KEYS]
 
 
-def _range(prefix: Data, start: Data, end: Data) -> pb.KeyRange:
-    bounds = {"prefix": to_bytes("prefix", prefix), "from": to_bytes("start", start), "to": to_bytes("end", end)}
-    return pb.KeyRange(**bounds)
+def _range(prefix: Data, start: Data, end: Data, reverse: bool = False) -> pb.KeyRange:
+    prefix, start, end = to_bounds(prefix, start, end, reverse)
+    return pb.KeyRange(**{"prefix": prefix, "from": start, "to": end})
 
 
 def _stored(value: Data, ttl: Duration | None, lease: str | None) -> dict[str, Any]:

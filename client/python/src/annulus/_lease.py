@@ -74,7 +74,7 @@ class Renewer:
         return self.lost
 
     async def revoke(self) -> None:
-        self._cluster.check_process()
+        self._cluster.check_owner()
         if not self.lost:
             self.closer = self._cluster.closer
         self._end()

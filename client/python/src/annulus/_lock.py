@@ -91,7 +91,7 @@ class Lock:
 
     async def release(self) -> None:
         """Releases the lock. If this fails, the lock expires. After `acquire`, raises `LeaseEnded` if it was lost."""
-        self._cluster.check_process()
+        self._cluster.check_owner()
         hold = self._current()
         is_first = hold.was_lost is None
         if is_first and not self._may_release(hold):

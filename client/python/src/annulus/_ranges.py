@@ -1,5 +1,7 @@
-"""The key ranges that a transaction scans and guards. Each lies within one `{tag}`, so it has an upper bound."""
+"""The bounds of key ranges, and the ranges that a transaction scans and guards."""
 
+import functools
+import logging
 from dataclasses import dataclass, replace
 
 from . import _pb as pb
@@ -7,24 +9,46 @@ from ._errors import invalid
 from ._types import Data, routing_key, to_bytes
 
 
+def to_bounds(prefix: Data, start: Data, end: Data, reverse: bool = False) -> tuple[bytes, bytes, bytes]:
+    """Checks the bounds of a range. A program may compute odd ones on purpose, so most only cause a warning."""
+    prefix, start, end = to_bytes("prefix", prefix), to_bytes("start", start), to_bytes("end", end)
+    if end and start > end:
+        if reverse:
+            problem = f"must not be above end, got {start!r} and {end!r}"
+            raise invalid("start", f"{problem}; swap them, because start is the lower bound in a reverse scan too")
+        _warn_once("a range is empty because its start is above its end; start is the lower bound")
+    # The first key after a prefix differs from it in the last byte, and is a common `end`.
+    if any(bound and not bound.startswith(prefix[:-1]) for bound in (start, end)):
+        _warn_once("a range has a start or end outside its prefix; bounds are whole keys, including the prefix")
+    return prefix, start, end
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    logging.getLogger("annulus").warning(message)
+
+
 @dataclass(frozen=True)
 class Range:
-    """The keys from `start` up to but excluding `end`, which all have `prefix`. It is false if it is empty."""
+    """The keys from `start` up to but excluding `end`, which all have `prefix`. It is false if it is empty.
+
+    It lies within one `{tag}`, so it has an upper bound.
+    """
 
     prefix: bytes
     start: bytes
     end: bytes
 
     @staticmethod
-    def of(prefix: Data, start: Data, end: Data) -> "Range":
-        prefix = to_bytes("prefix", prefix)
+    def of(prefix: Data, start: Data, end: Data, reverse: bool = False) -> "Range":
+        prefix, start, end = to_bounds(prefix, start, end, reverse)
         if routing_key(prefix) == prefix:
             raise invalid(
                 "prefix", f"must contain a complete {{tag}} in a transaction, like {{room7}}/, got {prefix!r}"
             )
         stem = prefix.rstrip(b"\xff")
         above = stem[:-1] + bytes([stem[-1] + 1])
-        return Range(prefix, max(prefix, to_bytes("start", start)), min(above, to_bytes("end", end) or above))
+        return Range(prefix, max(prefix, start), min(above, end or above))
 
     def __bool__(self) -> bool:
         return self.start < self.end

@@ -11,9 +11,10 @@ import importlib
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 import grpc
 
@@ -99,6 +100,9 @@ class Runtime(Protocol):
 
     def caller(self) -> object:
         """The current thread or task."""
+
+    def check_caller(self) -> None:
+        """Raises `RuntimeError` if the current thread or task cannot use this runtime."""
 
     async def call(self, stub: Any, request: Any, **options: Any) -> Any:
         """Makes a unary call."""
@@ -218,6 +222,9 @@ class Threads:
 
     def caller(self) -> object:
         return threading.current_thread()
+
+    def check_caller(self) -> None:
+        pass
 
     def open(self, create: Callable[[Any], T]) -> T:
         channel = _fork.open(lambda: create(grpc), is_asyncio=False)
@@ -369,6 +376,19 @@ class Asyncio:
     def caller(self) -> object:
         return _current_task() or self
 
+    def check_caller(self) -> None:
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            # The garbage collector can end an abandoned block in a thread without an event loop.
+            return
+        if loop is not self._loop:
+            state = ", which has been closed" if self._loop.is_closed() else ""
+            raise RuntimeError(
+                f"this client was connected in another event loop{state}; connect once in each loop, such as in each "
+                "asyncio.run() or async test, or use the blocking client"
+            )
+
     async def call(self, stub: Any, request: Any, **options: Any) -> Any:
         try:
             return await stub(request, **options)
@@ -393,15 +413,18 @@ class Asyncio:
 class Opening(Generic[Resource]):
     """A resource that opens when it is awaited, or for the duration of an `async with`."""
 
-    def __init__(self, open: Callable[[], Awaitable[Resource]]) -> None:
+    def __init__(self, name: str, open: Callable[[], Awaitable[Resource]]) -> None:
+        self._name = name
         self._open = open
+        self._is_used = False
         self._entered: list[tuple[object, Resource]] = []
 
     def __await__(self) -> Generator[Any, None, Resource]:
+        self._is_used = True
         return self._open().__await__()
 
     async def __aenter__(self) -> Resource:
-        resource = await self._open()
+        resource = await self
         self._entered.append((_current_task(), resource))
         return resource
 
@@ -409,3 +432,16 @@ class Opening(Generic[Resource]):
         # Several tasks may be inside, and a block may end in another task than it began.
         own = [n for n, (task, _) in enumerate(self._entered) if task is _current_task()]
         await self._entered.pop(own[-1] if own else 0)[1].__aexit__(*failure)
+
+    def __del__(self) -> None:
+        if not self._is_used:
+            warnings.warn(f"{self._name}() of annulus.aio was never awaited", RuntimeWarning, stacklevel=2)
+
+    # A type checker would otherwise accept every attribute.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            if name.startswith("_"):
+                raise AttributeError(name)
+            remedy = "use the result of `await` or `async with ... as`"
+            raise AttributeError(f"{self._name}() of annulus.aio has no attribute {name!r} by itself; {remedy}")

@@ -9,6 +9,7 @@ Backoff alone favours new calls over those that have lost before. A call that lo
 it updates, and a new call of the same client does not commit ahead of that queue.
 """
 
+import gc
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -17,12 +18,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 from . import _pb as pb
 from ._buffer import Buffer
-from ._errors import Closed, Error, Fenced, OutcomeUnknown, PreconditionFailed, Unavailable, invalid
+from ._errors import Closed, Error, Fenced, OutcomeUnknown, PreconditionFailed, Unavailable
 from ._queues import Turn
 from ._ranges import Range
 from ._runtime import now
 from ._txn import change, failed_guard
-from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, to_bytes, to_keys
+from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, check_limit, to_bytes, to_keys
 
 if TYPE_CHECKING:
     from ._keys import Keys
@@ -39,6 +40,10 @@ Snapshot = dict[bytes, Entry | None]
 _MAX_BACKOFF_SHARE = 1 / 16
 _NO_TURN = "the transaction timed out behind others of this client on the same keys; run fewer, or raise its timeout"
 _NEEDS_COROUTINE = "transact in annulus.aio needs an `async def` function, which awaits the reads of `tx`"
+_IS_LAZY = (
+    "the function of transact is or returns a generator or `map`, whose reads and writes would never run; "
+    "use a loop instead of `yield`, and return a list"
+)
 
 
 class Transaction:
@@ -89,12 +94,13 @@ class Transaction:
         for a `limit`. `prefix` must contain a complete `{tag}`. A run can scan 16 separate ranges. Each of them, and
         each stored key in it, counts as one of its 1,000 reads.
         """
+        with self._using():
+            check_limit(limit)
+            keys = Range.of(prefix, start, end, reverse)
         limit = _NO_LIMIT if limit is None else min(limit, _NO_LIMIT)
         while True:
             with self._using() as buffer:
-                if limit < 0:
-                    raise invalid("limit", f"must be at least 0, got {limit}")
-                entries, rest = buffer.scan(Range.of(prefix, start, end), limit, reverse)
+                entries, rest = buffer.scan(keys, limit, reverse)
                 if len(entries) == limit or not rest:
                     return entries
                 stored, covered = await self._keys._scan_once(rest, limit - len(entries), reverse, self._time_left())
@@ -146,6 +152,7 @@ class Transaction:
     async def _run(self, function: Callable[["Transaction"], Awaitable[T]]) -> T:
         try:
             result = await _start(function, self)
+            check_finished(result, self)
             with self._using() as buffer:
                 while keys := buffer.uncombined():
                     await self.get_many(keys)
@@ -161,8 +168,33 @@ def _start(function: Callable[[Transaction], Awaitable[T]], tx: Transaction) -> 
     except (AttributeError, TypeError) as error:
         raise TypeError(f"{error}; {_NEEDS_COROUTINE}") from error
     if not inspect.isawaitable(running):
+        check_finished(running, tx)
         raise TypeError(_NEEDS_COROUTINE)
     return running
+
+
+def check_function(function: object) -> None:
+    if not callable(function):
+        raise TypeError(f"transact needs a function, not {type(function).__name__}; pass a list of changes to `txn`")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(_IS_LAZY)
+
+
+def check_finished(result: object, tx: object) -> None:
+    """Refuses a result that would use `tx` only after the commit. A generator over finished reads is fine."""
+    if inspect.iscoroutine(result) and any(it is tx for it in inspect.getcoroutinelocals(result).values()):
+        result.close()
+        raise TypeError("the function of transact returned a coroutine that has not run; is an `await` missing?")
+    if inspect.isgenerator(result):
+        held = list(inspect.getgeneratorlocals(result).values())
+    elif inspect.isasyncgen(result) and result.ag_frame:
+        held = list(result.ag_frame.f_locals.values())
+    elif isinstance(result, map | filter):
+        held = [getattr(it, "__self__", None) for it in gc.get_referents(result)]
+    else:
+        return
+    if any(it is tx for it in held):
+        raise TypeError(_IS_LAZY)
 
 
 class Runs:

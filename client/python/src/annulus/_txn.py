@@ -6,12 +6,15 @@ from collections.abc import Iterable
 from . import _pb as pb
 from ._errors import BadRequest, Error, NotANumber, OutOfBounds, PreconditionFailed, invalid
 from ._ranges import Range
-from ._types import Delete, Exists, Expect, Incr, NoOtherKeys, Put, to_bytes, ttl_ms
+from ._types import Delete, Exists, Expect, Incr, NoOtherKeys, Put, to_bytes, to_version, ttl_ms
 
 MIN_NUMBER, MAX_NUMBER = -(2**63), 2**63 - 1
 
 
 def encode(items: Iterable[Put | Delete | Incr | Expect | Exists | NoOtherKeys]) -> pb.TxnRequest:
+    if not isinstance(items, Iterable) and not hasattr(items, "__getitem__"):
+        remedy = "; pass a function to `transact`" if callable(items) else ""
+        raise TypeError(f"items must be a list, such as [Put(key, value)], not {type(items).__name__}{remedy}")
     request = pb.TxnRequest()
     for item in items:
         if isinstance(item, Put | Delete | Incr):
@@ -24,7 +27,7 @@ def encode(items: Iterable[Put | Delete | Incr | Expect | Exists | NoOtherKeys])
             kinds = "Put, Delete, Expect, Exists or, in a txn, Incr or NoOtherKeys"
             raise TypeError(f"items must be {kinds}, not {type(item).__name__}")
     if not request.items and not request.guards:
-        raise no_changes()
+        raise invalid("items", "must include at least one change or condition, such as a Put or Exists")
     return request
 
 
@@ -33,7 +36,7 @@ def change(item: Put | Delete | Incr) -> pb.TxnItem:
     if isinstance(item, Delete):
         return pb.TxnItem(key=key, kind=pb.TXN_KIND_DELETE)
     if isinstance(item, Incr):
-        _check_numbers(item)
+        check_numbers(item)
         return pb.TxnItem(key=key, kind=pb.TXN_KIND_INCR, delta=item.delta, min=item.min, max=item.max)
     if item.keep_ttl and item.ttl is not None:
         raise invalid("keep_ttl", "cannot be combined with ttl")
@@ -43,7 +46,7 @@ def change(item: Put | Delete | Incr) -> pb.TxnItem:
     )
 
 
-def _check_numbers(item: Incr) -> None:
+def check_numbers(item: Incr) -> None:
     for name, number in [("delta", item.delta), ("min", item.min), ("max", item.max)]:
         if number is None and name != "delta":
             continue
@@ -60,7 +63,7 @@ def guard(item: Expect | Exists) -> pb.TxnGuard:
     if isinstance(item, Exists):
         return pb.TxnGuard(key=key, kind=pb.GUARD_KIND_PRESENT)
     kind = pb.GUARD_KIND_ABSENT if item.version is None else pb.GUARD_KIND_VERSION
-    return pb.TxnGuard(key=key, kind=kind, version=item.version)
+    return pb.TxnGuard(key=key, kind=kind, version=to_version(item.version))
 
 
 def is_range(guard: pb.TxnGuard) -> bool:
@@ -72,10 +75,6 @@ def needs_upgrade(request: pb.TxnRequest, error: Error) -> bool:
     fields = [f"guards[{n}].kind" for n, it in enumerate(request.guards) if is_range(it)]
     fields += [] if request.items else ["items"]
     return error.field in fields if isinstance(error, BadRequest) else bool(fields)
-
-
-def no_changes() -> Error:
-    return invalid("items", "must include at least one change or condition, such as a Put or Exists")
 
 
 def out_of_bounds(key: bytes, value: int) -> OutOfBounds:

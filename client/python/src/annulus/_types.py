@@ -179,6 +179,39 @@ def to_bytes(name: str, data: Data) -> bytes:
     return data.encode() if isinstance(data, str) else bytes(data)
 
 
+def check_integer(name: str, number: int | None, low: int, high: float = math.inf) -> None:
+    """Accepts `None`. Protobuf's own errors do not name the argument."""
+    if number is None:
+        return
+    if not hasattr(number, "__index__"):
+        raise TypeError(f"{name} must be an integer, not {type(number).__name__}")
+    if not low <= number <= high:
+        bound = f"at least {low}" if number < low else f"at most {high}"
+        raise invalid(name, f"must be {bound}, got {number}")
+
+
+def check_limit(limit: int | None) -> None:
+    if limit != math.inf:
+        check_integer("limit", limit, 0)
+
+
+def to_version(version: int | None) -> int | None:
+    check_integer("version", version, 0, 2**64 - 1)
+    return version
+
+
+def to_lease_id(lease: str) -> str:
+    # Protobuf also takes bytes, such as an id that was stored in a value.
+    if not isinstance(lease, str | bytes):
+        raise TypeError(f"lease must be the `id` of a lease, not {type(lease).__name__}")
+    return lease
+
+
+def check_fence(fence: Fence | None) -> None:
+    if fence is not None and not (hasattr(fence, "key") and hasattr(fence, "token")):
+        raise TypeError(f"fence must be a Fence, such as `lock.fence`, not {type(fence).__name__}")
+
+
 def to_keys(keys: Iterable[Data]) -> list[bytes]:
     if isinstance(keys, Data):
         raise TypeError("keys must be a list of keys, not a single key")

@@ -258,7 +258,7 @@ class Watch:
         try:
             event = await self.next()
         except Closed:
-            self._cluster.check_process()
+            self._cluster.check_owner()
             raise StopAsyncIteration from None
         assert event
         return event

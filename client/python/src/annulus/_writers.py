@@ -58,6 +58,8 @@ def format_op_id(cluster: bytes, query: pb.OpStatusRequest) -> str:
 
 
 def parse_op_id(cluster: bytes, text: str) -> pb.OpStatusRequest:
+    if not isinstance(text, str):
+        raise TypeError(f"op_id must be the `op_id` of an OutcomeUnknown, which is a str, not {type(text).__name__}")
     text = text.strip()
     if match := re.fullmatch(r"op1-([0-9a-f]{32})" + r"-([0-9]{1,19})" * 3 + r"-([0-9a-f]{8})-[0-9a-f]{8}", text):
         query = pb.OpStatusRequest(

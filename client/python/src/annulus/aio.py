@@ -19,7 +19,7 @@ from ._lock import Lock, PendingLock
 from ._runtime import Asyncio, Opening, now
 from ._session import Revisions
 from ._transact import Transaction
-from ._types import Data, Duration, Identity, OpStatus, to_bytes, ttl_ms
+from ._types import Data, Duration, Identity, OpStatus, seconds, to_bytes, to_lease_id, ttl_ms
 from ._watch import Watch
 from ._writers import Writers, parse_op_id
 
@@ -48,7 +48,7 @@ def connect(
     """Like `annulus.connect`. Await the result, or use it in `async with`."""
     names, tls = parse_endpoints(endpoints), credentials(ca, cert, key, token)
 
-    return Opening(lambda: Client._connect(Cluster(Asyncio(), names, timeout, tls, token, forwarding)))
+    return Opening("connect", lambda: Client._connect(Cluster(Asyncio(), names, timeout, tls, token, forwarding)))
 
 
 class Session(Keys):
@@ -107,13 +107,17 @@ class Client(Keys):
         self, key: Data, *, prefix: bool = False, initial: bool = False, position: str | None = None
     ) -> Opening[Watch]:
         """Watches a key or a prefix: from now, with an `initial` listing, or after a saved `position`."""
+        if position and not isinstance(position, str):
+            raise TypeError(f"position must be a str, not {type(position).__name__}; decode one that was stored")
+        if prefix and isinstance(prefix, Data):
+            raise TypeError("prefix must be True or False; pass the prefix itself as the key")
         position = position and position.removeprefix("\ufeff").strip()
         request = pb.WatchRequest(key=to_bytes("key", key), prefix=prefix, initial=initial, position=position)
-        return Opening(lambda: Watch._open(self._cluster, request))
+        return Opening("watch", lambda: Watch._open(self._cluster, request))
 
     def lease(self, ttl: Duration) -> Opening[Lease]:
         """Creates a lease with a TTL of 1 s to one day, and renews it in the background."""
-        return Opening(lambda: Lease._grant(self._cluster, ttl))
+        return Opening("lease", lambda: Lease._grant(self._cluster, ttl))
 
     def lock(
         self, key: Data, *, ttl: Duration = 30.0, wait: Duration | None = None, value: Data = b"", acquire: bool = True
@@ -130,20 +134,23 @@ class Client(Keys):
 
     async def grant_lease(self, ttl: Duration, *, timeout: Duration | None = None) -> str:
         """Creates a lease without renewing it, and returns its id."""
-        return (await lease_call(self._cluster, "GrantLease", pb.GrantLeaseRequest(ttl_ms=ttl_ms(ttl)), timeout)).lease
+        request = pb.GrantLeaseRequest(ttl_ms=ttl_ms(seconds("ttl", ttl)))
+        return (await lease_call(self._cluster, "GrantLease", request, timeout)).lease
 
     async def keep_alive(self, lease: str, *, timeout: Duration | None = None) -> bool:
         """Restarts the TTL of a lease, and returns false if it has ended."""
-        return (await lease_call(self._cluster, "KeepAlive", pb.KeepAliveRequest(lease=lease), timeout)).alive
+        request = pb.KeepAliveRequest(lease=to_lease_id(lease))
+        return (await lease_call(self._cluster, "KeepAlive", request, timeout)).alive
 
     async def inspect_lease(self, lease: str, *, timeout: Duration | None = None) -> float | None:
         """Returns the remaining seconds of a lease, or `None` if it has ended."""
-        reply = await lease_call(self._cluster, "InspectLease", pb.InspectLeaseRequest(lease=lease), timeout)
+        request = pb.InspectLeaseRequest(lease=to_lease_id(lease))
+        reply = await lease_call(self._cluster, "InspectLease", request, timeout)
         return reply.remaining_ms / 1000 if reply.alive else None
 
     async def revoke_lease(self, lease: str, *, timeout: Duration | None = None) -> None:
         """Ends a lease, which deletes its keys."""
-        await lease_call(self._cluster, "RevokeLease", pb.RevokeLeaseRequest(lease=lease), timeout)
+        await lease_call(self._cluster, "RevokeLease", pb.RevokeLeaseRequest(lease=to_lease_id(lease)), timeout)
 
     async def close(self) -> None:
         """Ends the client's watches, releases its locks and leases, and disconnects. Takes at most 3 s."""
