@@ -9,6 +9,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from . import aio
 from ._channel import File
 from ._cluster import Cluster, Token, credentials, parse_endpoints
+from ._load import Entries
 from ._runtime import Threads, run
 from ._transact import check_finished, check_function
 from ._types import Duration, Event, Fence, Leader
@@ -182,6 +183,18 @@ class Keys:
     persist = _blocking(aio.Keys.persist)
     txn = _blocking(aio.Keys.txn)
     txn_get = _blocking(aio.Keys.txn_get)
+
+    def put_many(
+        self,
+        entries: Entries,
+        *,
+        ttl: Duration | None = None,
+        fence: Fence | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        return run(aio.Keys.put_many(self._inner, entries, ttl=ttl, fence=fence, timeout=timeout))
+
+    put_many.__doc__ = aio.Keys.put_many.__doc__
 
     def transact(
         self, function: Callable[[Transaction], T], *, fence: Fence | None = None, timeout: Duration | None = None

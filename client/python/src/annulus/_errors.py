@@ -2,6 +2,7 @@
 
 import re
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import grpc
@@ -13,7 +14,8 @@ from . import _pb as pb
 class Error(Exception):
     """Base class. A write was not applied and never will be, unless the error is `OutcomeUnknown`.
 
-    An error of `op_status` says nothing about the write that was looked up.
+    An error of `op_status` says nothing about the write that was looked up, and `PutManyError` has an error for each
+    write that failed.
     """
 
     retry_after: float = 0.0
@@ -131,6 +133,27 @@ class Unimplemented(Error):
 
 class Closed(Error):
     """The client or watch has been closed, or the run of a transaction has ended."""
+
+
+@dataclass(frozen=True)
+class PutFailure:
+    """An entry of `put_many` that failed. It was not written, unless `error` is `OutcomeUnknown`."""
+
+    index: int
+    """The entry's position in the input, from 0."""
+    key: bytes | None
+    """`None` if the entry is not a pair, or its key is neither text nor bytes."""
+    error: Exception
+
+
+class PutManyError(Error):
+    """`put_many` stopped. It wrote the first `taken` entries except for the `failures`, and sent no later one."""
+
+    def __init__(self, message: str, taken: int = 0, failures: tuple[PutFailure, ...] = ()) -> None:
+        super().__init__(message)
+        self.taken = taken
+        self.failures = failures
+        """In the order of the input."""
 
 
 class CertificateRefused(OutcomeUnknown):

@@ -1,14 +1,16 @@
 """The calls that read and write keys, shared by clients and sessions."""
 
+import functools
 import math
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from . import _pb as pb
 from . import _txn
 from ._cluster import Cluster, Reply
 from ._errors import BadRequest, OutcomeUnknown, Unavailable, Unimplemented, from_detail, invalid, needs_upgrade
+from ._load import Entries, Load
 from ._ranges import Range, to_bounds
 from ._session import Revisions
 from ._transact import Runs, Transaction, check_function
@@ -162,6 +164,27 @@ class Keys:
         request = pb.PutRequest(key=to_bytes("key", key), **_stored(value, ttl, lease))
         return (await self._write("Kv/Put", request, pb.WriteReply, request.key, fence, timeout)).version
 
+    async def put_many(
+        self,
+        entries: Entries | AsyncIterable[tuple[Data, Data]],
+        *,
+        ttl: Duration | None = None,
+        fence: Fence | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Puts the items of a mapping, or any number of (key, value) pairs, and returns how many. It is not atomic.
+
+        The entries are taken lazily and written concurrently, but those with the same key in order. `ttl` and `timeout`
+        apply to each put. After the first failure, it takes no more entries, waits for those in flight, and raises
+        `PutManyError`. An exception of the input is raised as it is if all earlier entries have been written.
+        """
+        ttl_ms(ttl)  # A bad argument is not the failure of an entry.
+        check_fence(fence)
+        limit = self._cluster.timeout if timeout is None else seconds("timeout", timeout)
+        self._cluster.check_open()
+        put = functools.partial(self.put, ttl=ttl, fence=fence, timeout=timeout)
+        return await Load(self._cluster.runtime, put, limit).run(entries)
+
     async def cas(
         self,
         key: Data,
@@ -270,6 +293,7 @@ class Keys:
             request.guard_keys.append(guard.key)
             request.guard_kinds.append(guard.kind)
             request.guard_versions.append(guard.version)
+        _check_one_tag(request.keys)
         return (await self._write("Kv/Batch", request, pb.BatchReply, request.keys[0], fence, timeout)).receipt.revision
 
     async def txn(
@@ -451,6 +475,14 @@ def _whole_tags(keys: list[bytes]) -> list[bytes]:
         return keys[:]
     divided = routing_key(keys[_MAX_KEYS])
     return [it for it in keys[:_MAX_KEYS] if routing_key(it) != divided] or keys[:_MAX_KEYS]
+
+
+def _check_one_tag(keys: Sequence[bytes]) -> None:
+    tag = routing_key(keys[0])
+    for key in keys:
+        if routing_key(key) != tag:
+            problem = f"of a batch must have the same {{tag}}, but {keys[0][:100]!r} and {key[:100]!r} do not"
+            raise invalid("keys", f"{problem}; use `put_many` if the writes need not be atomic, or else `txn`")
 
 
 def _range(prefix: Data, start: Data, end: Data, reverse: bool = False) -> pb.KeyRange:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from . import _pb as pb
 from ._errors import BadRequest, Error, NotANumber, OutOfBounds, PreconditionFailed, invalid
 from ._ranges import Range
-from ._types import Delete, Exists, Expect, Incr, NoOtherKeys, Put, to_bytes, to_version, ttl_ms
+from ._types import Data, Delete, Exists, Expect, Incr, NoOtherKeys, Put, to_bytes, to_version, ttl_ms
 
 MIN_NUMBER, MAX_NUMBER = -(2**63), 2**63 - 1
 
@@ -25,7 +25,8 @@ def encode(items: Iterable[Put | Delete | Incr | Expect | Exists | NoOtherKeys])
             request.guards.append(Range.of(item.prefix, item.start, item.end).guard())
         else:
             kinds = "Put, Delete, Expect, Exists or, in a txn, Incr or NoOtherKeys"
-            raise TypeError(f"items must be {kinds}, not {type(item).__name__}")
+            remedy = "; `put_many` takes a mapping or pairs" if isinstance(item, Data | tuple) else ""
+            raise TypeError(f"items must be {kinds}, not {type(item).__name__}{remedy}")
     if not request.items and not request.guards:
         raise invalid("items", "must include at least one change or condition, such as a Put or Exists")
     return request
