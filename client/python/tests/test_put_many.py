@@ -76,20 +76,20 @@ def test_an_input_that_raises_has_its_entries_written(put_many: PutMany, client:
 
 
 def test_the_input_can_use_the_client(client: Client, cluster: Cluster) -> None:
-    client.put_many({f"copy/from/{n}": str(n) for n in range(100)})
+    client.put_many({f"mirror/from/{n}": str(n) for n in range(100)})
     session = client.session()
-    copies = ((f"copy/to/{client.incr('copy/count')}", it.value) for it in client.scan("copy/from/"))
+    copies = ((f"mirror/to/{client.incr('mirror/count')}", it.value) for it in client.scan("mirror/from/"))
     with annulus.explain() as explained:
-        assert session.put_many(copies) == session.count("copy/to/") == 100
+        assert session.put_many(copies) == session.count("mirror/to/") == 100
     assert sum(it.operation == "put" for it in explained.calls) == 100
 
     async def main() -> None:
         async with annulus.aio.connect(cluster.endpoints) as client:
-            copies = ((it.key + b"/again", it.value) async for it in client.scan("copy/from/"))
+            copies = ((it.key + b"/again", it.value) async for it in client.scan("mirror/from/"))
             assert await client.put_many(copies) == 100
 
     asyncio.run(main())
-    assert client.count("copy/from/") == 200
+    assert client.count("mirror/from/") == 200
 
 
 def test_each_put_is_retried(proxy: Proxy, proxied: Client) -> None:
