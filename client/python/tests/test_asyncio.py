@@ -10,7 +10,7 @@ import annulus
 
 
 def test_both_clients_have_the_same_methods() -> None:
-    for name in ["Client", "Session", "Watch", "Lease", "Lock", "Election", "Observer", "Transaction"]:
+    for name in ["Client", "Session", "Snapshot", "Watch", "Lease", "Lock", "Election", "Observer", "Transaction"]:
         blocking, asynchronous = (dir(getattr(module, name)) for module in [annulus, annulus.aio])
         assert [it for it in blocking if it[0] != "_"] == [it for it in asynchronous if it[0] != "_"]
 

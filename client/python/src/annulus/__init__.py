@@ -7,7 +7,7 @@ with annulus.connect("localhost:7400") as client:
 import pkgutil
 
 from . import aio
-from ._blocking import Client, Election, Keys, Lease, Lock, Observer, Session, Transaction, Watch, connect
+from ._blocking import Client, Election, Keys, Lease, Lock, Observer, Session, Snapshot, Transaction, Watch, connect
 from ._errors import (
     BadRequest,
     ChecksumMismatch,
@@ -27,6 +27,7 @@ from ._errors import (
     PreconditionFailed,
     PutFailure,
     PutManyError,
+    SnapshotEnded,
     TooStale,
     Unauthenticated,
     Unavailable,
@@ -103,6 +104,8 @@ __all__ = [
     "PutFailure",
     "PutManyError",
     "Session",
+    "Snapshot",
+    "SnapshotEnded",
     "Stage",
     "TooStale",
     "Transaction",

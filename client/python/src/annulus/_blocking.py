@@ -123,6 +123,15 @@ class Lock(_Resource[aio.Lock]):
         return self._inner.lost
 
 
+class Snapshot(_Resource[aio.Snapshot]):
+    """The keys at one instant. A read returns their state at that instant, or raises `SnapshotEnded`."""
+
+    get = _blocking(aio.Snapshot.get)
+    scan = _iterating(aio.Snapshot.scan)
+    count = _blocking(aio.Snapshot.count)
+    close = _blocking(aio.Snapshot.close)
+
+
 class Observer(_Resource[aio.Observer]):
     """Yields the current leader and then each change. `None` means no leader. Iteration ends when it is closed."""
 
@@ -232,6 +241,7 @@ class Client(Keys, _Resource[aio.Client]):
     _inner: aio.Client
 
     session = _adapt(aio.Client.session, Session)
+    snapshot = _opening(aio.Client.snapshot, Snapshot)
     who_am_i = _blocking(aio.Client.who_am_i)
     op_status = _blocking(aio.Client.op_status)
     watch = _opening(aio.Client.watch, Watch)

@@ -62,7 +62,8 @@ class Buffer:
         for entry in entries:
             self.add_read(entry.key, entry)
         if len(ranges := keys.added_to(self.ranges)) > _MAX_RANGES:
-            raise invalid("scans", f"are limited to {_MAX_RANGES} separate ranges per transaction; use wider ones")
+            remedy = "use wider ones, or `client.snapshot()` if it only reads"
+            raise invalid("scans", f"are limited to {_MAX_RANGES} separate ranges per transaction; {remedy}")
         _check_size("reads", len(self._reads) + len(ranges), self._read_bytes, _MAX_READ_BYTES)
         self.ranges = ranges
 
@@ -161,4 +162,7 @@ def _sum(incr: pb.TxnItem, before: Entry | None) -> int:
 def _check_size(name: str, count: int, size: int, max_size: int) -> None:
     if count > _MAX_KEYS or size > max_size:
         limit = f"are limited to {_MAX_KEYS} with {max_size} bytes per transaction"
-        raise invalid(name, f"{limit}, but reached {count} with {size} bytes; split it into smaller ones")
+        remedy = "split it into smaller ones"
+        if name == "reads":
+            remedy += ", or use `client.snapshot()` if it only reads"
+        raise invalid(name, f"{limit}, but reached {count} with {size} bytes; {remedy}")

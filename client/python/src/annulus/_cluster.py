@@ -42,6 +42,7 @@ from ._errors import (
     from_rpc,
     invalid,
     is_overload,
+    lacks_snapshots,
     needs_upgrade,
 )
 from ._explain import BLOCK, Block
@@ -426,6 +427,8 @@ class Cluster:
             # A node that lacks the method gives no advice.
             if isinstance(failure, Unimplemented) and method.startswith(("Kv/Txn", "Kv/Expire")):
                 failure = needs_upgrade(f"{method} at {endpoint.address}")
+            elif lacks_snapshots(method, request, failure):
+                failure = Unimplemented(f"upgrade every node to use snapshots: {str(failure).strip()}")
             raise failure from None
         except BaseException as error:
             # gRPC raises these if the channel is closed during the call.

@@ -100,6 +100,10 @@ class LeaseEnded(Error):
     """The lease has expired, was revoked, could not be renewed in time, or never existed."""
 
 
+class SnapshotEnded(Error):
+    """The snapshot has expired or was closed, or a node has lost it. Open another, and repeat all its reads."""
+
+
 class Compacted(Error):
     """The watch's position is older than the history. Start again with an initial listing."""
 
@@ -178,6 +182,7 @@ _KINDS: dict[str, type[Error]] = {
     "wrong_cluster": WrongCluster,
     "unimplemented": Unimplemented,
 }
+_ENDED: dict[str, type[Error]] = {"lease": LeaseEnded, "snapshot": SnapshotEnded}
 _REFUSALS: dict[grpc.StatusCode, type[Error]] = {
     grpc.StatusCode.UNAUTHENTICATED: Unauthenticated,
     grpc.StatusCode.PERMISSION_DENIED: Forbidden,
@@ -196,6 +201,15 @@ def is_overload(error: object) -> bool:
 
 def needs_upgrade(feature: str) -> Unimplemented:
     return Unimplemented(f"{feature} is not available yet; upgrade all nodes, and then run `kvctl upgrade finish`")
+
+
+def lacks_snapshots(method: str, request: Any, error: Error) -> bool:
+    """Whether `error` is how a node of an older release refuses to open or read a snapshot."""
+    if isinstance(error, Unimplemented):
+        return method == "Kv/OpenSnapshot"
+    if isinstance(error, BadRequest) and error.field == "consistency":
+        return bool(request.header.snapshot)
+    return False
 
 
 def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
@@ -220,7 +234,7 @@ def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
         error = PreconditionFailed(text, detail.precondition_failed.revision or None)
     elif kind == "bad_request":
         field = detail.bad_request.field
-        error = LeaseEnded(text) if field == "lease" else BadRequest(text, field)
+        error = _ENDED[field](text) if field in _ENDED else BadRequest(text, field)
     else:
         error = _KINDS.get(kind, Error)(text)
     if isinstance(error, Overloaded):

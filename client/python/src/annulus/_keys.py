@@ -72,7 +72,7 @@ class Keys:
     async def multi_get(
         self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> list[Entry | None]:
-        """Reads any number of keys, and returns the results in the same order. For a snapshot, use `txn_get`."""
+        """Reads any number of keys, and returns the results in the same order. For one instant, use `txn_get`."""
         wanted = to_keys(keys)
         pending = sorted(dict.fromkeys(wanted), key=routing_key)
         found: dict[bytes, Entry] = {}
@@ -278,7 +278,8 @@ class Keys:
         """Atomically changes keys that share a `{tag}`, if all conditions hold. Returns the version of the puts."""
         encoded, request = _txn.encode(items), pb.BatchRequest()
         if not encoded.items:
-            raise invalid("items", "of a batch must include a Put or Delete; use `txn` to check conditions only")
+            problem = "of a batch must include at least one Put or Delete"
+            raise invalid("items", f"{problem}; use `txn` to check conditions only")
         for item in encoded.items:
             if item.kind == pb.TXN_KIND_INCR or item.keep_ttl:
                 raise invalid("items", "of a batch cannot include Incr or keep_ttl; use `txn`")
@@ -322,7 +323,8 @@ class Keys:
         if not (wanted := to_keys(keys)):
             return []
         if len(wanted) > _MAX_KEYS:
-            raise invalid("keys", f"must be at most {_MAX_KEYS}, got {len(wanted)}; `multi_get` reads any number")
+            remedy = "`client.snapshot()` reads any number at one instant, and `multi_get` without that guarantee"
+            raise invalid("keys", f"must be at most {_MAX_KEYS}, got {len(wanted)}; {remedy}")
         request = pb.TxnGetRequest(keys=wanted)
         reply = await self._cluster.call("Kv/TxnGet", request, pb.TxnGetReply, self._cluster.retry(timeout))
         self._observe(it.receipt for it in reply.results)
@@ -466,7 +468,8 @@ class Keys:
                 bound_us = math.ceil(seconds("consistency", bound) * 1e6)
                 return pb.RequestHeader(consistency=pb.CONSISTENCY_BOUNDED, bound_us=bound_us)
         modes = '"linearizable" ("cp"), "strict", "any" ("ap"), Bounded(seconds), or "session" in a client.session()'
-        raise invalid("consistency", f"must be {modes}, got {consistency!r}")
+        remedy = "; read a snapshot through `client.snapshot()`" if str(consistency) == "snapshot" else ""
+        raise invalid("consistency", f"must be {modes}, got {consistency!r}{remedy}")
 
 
 def _whole_tags(keys: list[bytes]) -> list[bytes]:

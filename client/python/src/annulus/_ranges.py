@@ -43,9 +43,8 @@ class Range:
     def of(prefix: Data, start: Data, end: Data, reverse: bool = False) -> "Range":
         prefix, start, end = to_bounds(prefix, start, end, reverse)
         if routing_key(prefix) == prefix:
-            raise invalid(
-                "prefix", f"must contain a complete {{tag}} in a transaction, like {{room7}}/, got {prefix!r}"
-            )
+            problem = f"must contain a complete {{tag}} in a transaction, like {{room7}}/, got {prefix!r}"
+            raise invalid("prefix", f"{problem}; `client.snapshot()` reads any range at one instant")
         stem = prefix.rstrip(b"\xff")
         above = stem[:-1] + bytes([stem[-1] + 1])
         return Range(prefix, max(prefix, start), min(above, end or above))

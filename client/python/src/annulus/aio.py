@@ -18,12 +18,25 @@ from ._lease import Lease, lease_call
 from ._lock import Lock, PendingLock
 from ._runtime import Asyncio, Opening, now
 from ._session import Revisions
+from ._snapshot import Snapshot
 from ._transact import Transaction
 from ._types import Data, Duration, Identity, OpStatus, seconds, to_bytes, to_lease_id, ttl_ms
 from ._watch import Watch
 from ._writers import Writers, parse_op_id
 
-__all__ = ["Client", "Election", "Keys", "Lease", "Lock", "Observer", "Session", "Transaction", "Watch", "connect"]
+__all__ = [
+    "Client",
+    "Election",
+    "Keys",
+    "Lease",
+    "Lock",
+    "Observer",
+    "Session",
+    "Snapshot",
+    "Transaction",
+    "Watch",
+    "connect",
+]
 
 _CLOSE_TIMEOUT_S = 3
 _OP_STATES: dict[int, Any] = {
@@ -78,6 +91,13 @@ class Client(Keys):
         if self._cluster.refusal is not None:
             raise Forbidden(self._cluster.refusal)
         return Session(self._cluster, self._writers, Revisions(self._cluster.id, token))
+
+    def snapshot(self, ttl: Duration = 30.0, *, timeout: Duration | None = None) -> Opening[Snapshot]:
+        """Opens a snapshot of all keys, which lives for `ttl` seconds, at most 300, and cannot be renewed.
+
+        It is released at the end of its block, by `close`, or once the program has dropped it and its scans.
+        """
+        return Opening("snapshot", lambda: Snapshot._open(self, ttl, timeout))
 
     async def who_am_i(self, *, timeout: Duration | None = None) -> Identity:
         """Returns the user and roles that a node sees for this client. Needs no role."""
