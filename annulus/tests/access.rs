@@ -18,6 +18,7 @@ use annulus_proto::v1::auth_change::Change;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_runtime::Env;
 use annulus_types::{Error, ErrorKind, KeyRange, MayHaveApplied, token_of};
+use futures_util::TryStreamExt as _;
 
 use self::fixture::{Fixture, KEY, PREFIX, Role, Stub};
 
@@ -41,6 +42,7 @@ async fn every_caller_gets_exactly_its_rights() {
     Box::pin(only_http_paths_with_data_need_a_credential(&fixture)).await;
     Box::pin(silent_clients_do_not_block_handshakes(&fixture)).await;
     Box::pin(hot_keys_are_named_only_to_their_readers(&fixture)).await;
+    Box::pin(listed_prefixes_are_named_only_to_their_readers(&fixture)).await;
     Box::pin(conditions_need_read_access(&fixture)).await;
     Box::pin(reader_checks_only_its_own_ranges(&fixture)).await;
     Box::pin(only_nodes_pause_writes_for_a_backup(&fixture)).await;
@@ -236,6 +238,23 @@ async fn hot_keys_are_named_only_to_their_readers(fixture: &Fixture) {
             let is_named = |key: &str| hot.keys.iter().any(|hot| hot.key() == key.as_bytes());
             assert!(hot.keys.len() >= 2, "{hot:?}");
             assert_eq!([KEY, SECRET].map(is_named), expected, "{role:?} on node {node}");
+        }
+    }
+}
+
+async fn listed_prefixes_are_named_only_to_their_readers(fixture: &Fixture) {
+    for node in fixture.cluster.nodes() {
+        for (role, may_read) in [(Role::Monitor, false), (Role::Reader, false), (Role::Boss, true)]
+        {
+            let stub = fixture.stub(role, node).await;
+            let mut pages = fixture.admin.scan(KeyRange::prefix("user:1:")).pages();
+            pages.try_next().await.unwrap();
+            let request = v1::HotRequest { limit: 100, ..Default::default() };
+            let hot: v1::HotReply = stub.unary("/annulus.v1.Admin/Hot", request).await.unwrap();
+            let is_named = hot.listings.iter().any(|listing| listing.prefix() == b"user:");
+            let has_hidden = hot.listings.iter().any(|listing| listing.prefix.is_none());
+            assert_eq!(is_named, may_read, "{role:?} on node {node}: {hot:?}");
+            assert_eq!(has_hidden, !may_read, "{role:?} on node {node}: {hot:?}");
         }
     }
 }

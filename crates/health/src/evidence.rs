@@ -44,6 +44,8 @@ pub struct Evidence {
     pub upgrade: Option<v1::UpgradeStatus>,
     /// Needed only for advice on the shard count and on uneven sizes and loads.
     pub growth: Option<v1::GrowthStatus>,
+    /// Needed only for advice on listings without a tag.
+    pub listings: Vec<v1::HotListing>,
 }
 
 impl Evidence {

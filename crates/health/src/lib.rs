@@ -10,6 +10,7 @@
 //! copies do not fit, `storage` how each disk is used, and `balance` which sizes and loads are uneven.
 //! `slowness` says why a node is slow, and which majorities need it. `group_count` says when groups should be larger.
 //! `overload` says which nodes refuse calls, and `stranded` what to do for a node that is too full to catch up.
+//! `listings` says when listings without a tag keep a node busy.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -35,6 +36,7 @@ mod forecast;
 mod group_count;
 mod groups;
 mod links;
+mod listings;
 mod manager_zones;
 mod nodes;
 mod overload;

@@ -77,6 +77,7 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     advice.extend(space::advise(last, evidence.plan.as_ref()));
     advice.extend(measured.into_iter().flat_map(balance::advise));
     advice.extend(flags::advise(last));
+    advice.extend(crate::listings::advise(&evidence.listings));
     Ok(Report {
         verdict,
         headline: headline(verdict, &findings, &cluster),

@@ -1,4 +1,4 @@
-//! Ranks the busiest keys and shards of all nodes, and hides the keys that the caller may not read.
+//! Ranks the busiest keys, shards and listings of all nodes, and hides the names that the caller may not read.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +35,18 @@ impl Diagnostics {
             admin.hot(v1::HotRequest { header: None, local: true, limit: MAX_LIMIT }).await
         });
         let Collected { mut replies, silent, outdated } = others.await;
-        replies.push(self.observer.hot());
-        let mut reply = v1::HotReply { silent, outdated, ..rank(replies, limit as usize) };
+        let mut own = self.observer.hot();
+        for listing in &mut own.listings {
+            let node = self.view.local.info.id.0;
+            listing.nodes = vec![v1::NodeCores { node, cores: listing.cores }];
+        }
+        replies.push(own);
+        let listings = rank_listings(&replies, limit as usize);
+        let mut reply =
+            v1::HotReply { silent, outdated, listings, ..rank(replies, limit as usize) };
+        for listing in &mut reply.listings {
+            listing.prefix.take_if(|prefix| !caller.may_read(prefix));
+        }
         for hot in &mut reply.keys {
             hot.key.take_if(|key| !caller.may_read(key));
         }
@@ -78,6 +88,25 @@ fn rank(replies: Vec<v1::HotReply>, limit: usize) -> v1::HotReply {
     all
 }
 
+/// Sums the listings of several nodes, and keeps the `limit` costliest.
+fn rank_listings(replies: &[v1::HotReply], limit: usize) -> Vec<v1::HotListing> {
+    let mut sums = BTreeMap::<_, v1::HotListing>::new();
+    for listing in replies.iter().flat_map(|reply| &reply.listings) {
+        let sum = sums.entry(&listing.prefix).or_default();
+        sum.prefix.clone_from(&listing.prefix);
+        sum.listings_per_second += listing.listings_per_second;
+        sum.cores += listing.cores;
+        sum.nodes.extend(&listing.nodes);
+    }
+    let mut listings: Vec<_> = sums.into_values().collect();
+    listings.sort_by(|a, b| b.cores.total_cmp(&a.cores));
+    listings.truncate(limit);
+    for listing in &mut listings {
+        listing.nodes.sort_by_key(|part| part.node);
+    }
+    listings
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,5 +124,22 @@ mod tests {
             node(vec![key("written", 0.0, 5.0), key("read", 3.0, 1.0), key("rare", 1.0, 0.0)]);
         let ranked = rank(vec![first, node(vec![key("read", 3.0, 0.0)])], 2);
         assert_eq!(ranked.keys, [key("read", 6.0, 1.0), key("written", 0.0, 5.0)]);
+    }
+
+    #[test]
+    fn listings_rank_by_their_cores_on_all_nodes() {
+        let listing =
+            |prefix: &'static str, listings_per_second, parts: &[(u32, f64)]| v1::HotListing {
+                prefix: Some(prefix.into()),
+                listings_per_second,
+                cores: parts.iter().map(|(_, cores)| cores).sum(),
+                nodes: parts.iter().map(|&(node, cores)| v1::NodeCores { node, cores }).collect(),
+            };
+        let node = |listings| v1::HotReply { listings, ..Default::default() };
+        let replies = [
+            node(vec![listing("job/", 90.0, &[(2, 0.75)]), listing("user:", 20.0, &[(2, 0.5)])]),
+            node(vec![listing("user:", 0.0, &[(1, 0.5)])]),
+        ];
+        assert_eq!(rank_listings(&replies, 1), [listing("user:", 20.0, &[(1, 0.5), (2, 0.5)])]);
     }
 }

@@ -4,10 +4,13 @@
 //! sample counts for as many requests as it stands for. Low rates are therefore exact, and the cost grows only with the
 //! logarithm of the rate. The counts of the last [`WINDOW_S`] seconds are kept, and older ones are forgotten.
 //!
+//! The same window sums the cost of short listings without a tag (`observer::listings`). They are not sampled.
+//!
 //! # Invariants
 //!
 //! - A request that is not sampled reads one shared atomic and writes nothing shared.
-//! - Each second holds at most twice [`KEPT_KEYS`] keys. The rarest ones are dropped, which only lowers their rates.
+//! - Each second holds at most twice [`KEPT_KEYS`] keys, and as many prefixes of listings. The rarest keys and the
+//!   cheapest prefixes are dropped, which only lowers their rates.
 //! - No task or timer runs. The first request of a second starts it.
 
 use std::cell::Cell;
@@ -64,12 +67,29 @@ impl Counts {
     }
 }
 
+/// The cost of the listings under one prefix.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ListingCost {
+    /// The calls for micro-slice 0. A listing makes one in each round.
+    pub(super) rounds: u64,
+    /// The time that all calls took on their threads.
+    pub(super) busy: Duration,
+}
+
+impl ListingCost {
+    fn add(&mut self, other: Self) {
+        self.rounds += other.rounds;
+        self.busy += other.busy;
+    }
+}
+
 #[derive(Default)]
 struct Second {
     number: u64,
     samples: u64,
     keys: BTreeMap<Bytes, (ShardId, Counts)>,
     shards: BTreeMap<ShardId, Counts>,
+    listings: BTreeMap<Bytes, ListingCost>,
 }
 
 impl Second {
@@ -77,6 +97,12 @@ impl Second {
         let mut keys: Vec<_> = std::mem::take(&mut self.keys).into_iter().collect();
         keys.sort_by_key(|(_, (_, counts))| Reverse(counts.reads + counts.writes));
         self.keys = keys.into_iter().take(KEPT_KEYS).collect();
+    }
+
+    fn drop_cheap_listings(&mut self) {
+        let mut listings: Vec<_> = std::mem::take(&mut self.listings).into_iter().collect();
+        listings.sort_by_key(|(_, cost)| Reverse(cost.busy));
+        self.listings = listings.into_iter().take(KEPT_KEYS).collect();
     }
 }
 
@@ -101,14 +127,20 @@ impl HotKeys {
         ((random() >> 32) & (weight - 1) == 0).then_some(weight)
     }
 
-    /// Counts a sample. Without a shard it only lowers the sampling rate.
-    pub(super) fn record(&self, key: &[u8], shard: Option<ShardId>, counts: Counts, now: Instant) {
-        let (number, mut seconds) = ((now - self.origin).as_secs(), self.seconds.lock());
+    /// Returns the latest of `seconds`, after starting a new one if `now` lies beyond it.
+    fn current<'a>(&self, seconds: &'a mut VecDeque<Second>, now: Instant) -> &'a mut Second {
+        let number = (now - self.origin).as_secs();
         if seconds.back().is_none_or(|last| last.number < number) {
             seconds.retain(|second| second.number + WINDOW_S > number);
             seconds.push_back(Second { number, ..Second::default() });
         }
-        let Some(second) = seconds.back_mut() else { return };
+        seconds.back_mut().expect("an empty window has just got a second")
+    }
+
+    /// Counts a sample. Without a shard it only lowers the sampling rate.
+    pub(super) fn record(&self, key: &[u8], shard: Option<ShardId>, counts: Counts, now: Instant) {
+        let mut seconds = self.seconds.lock();
+        let second = self.current(&mut seconds, now);
         second.samples += 1;
         let step = second.number << 8 | (second.samples / SAMPLES_PER_STEP).min(MAX_SHIFT);
         if self.step.load(Ordering::Relaxed) != step {
@@ -126,6 +158,18 @@ impl HotKeys {
         second.keys.insert(Bytes::copy_from_slice(key), (shard, counts));
     }
 
+    pub(super) fn record_listing(&self, prefix: &[u8], cost: ListingCost, now: Instant) {
+        let mut seconds = self.seconds.lock();
+        let second = self.current(&mut seconds, now);
+        if let Some(known) = second.listings.get_mut(prefix) {
+            return known.add(cost);
+        }
+        if second.listings.len() >= 2 * KEPT_KEYS {
+            second.drop_cheap_listings();
+        }
+        second.listings.insert(Bytes::copy_from_slice(prefix), cost);
+    }
+
     pub(super) fn rates(&self, now: Instant) -> v1::HotReply {
         let age = now - self.origin;
         let first = (age.as_secs() + 1).saturating_sub(WINDOW_S);
@@ -139,8 +183,18 @@ impl HotKeys {
                 all.shards.entry(*shard).or_default().add(*counts);
                 total.add(*counts);
             }
+            for (prefix, cost) in &second.listings {
+                all.listings.entry(prefix.clone()).or_default().add(*cost);
+            }
         }
         all.drop_rare_keys();
+        all.drop_cheap_listings();
+        let listings = all.listings.into_iter().map(|(prefix, cost)| v1::HotListing {
+            prefix: Some(prefix),
+            listings_per_second: cost.rounds as f64 / span.as_secs_f64(),
+            cores: cost.busy.div_duration_f64(span),
+            nodes: Vec::new(),
+        });
         let keys = all.keys.into_iter().map(|(key, (shard, counts))| {
             let (reads_per_second, writes_per_second) = counts.per_second(span);
             v1::HotKey { key: Some(key), shard: shard.0, reads_per_second, writes_per_second }
@@ -153,6 +207,7 @@ impl HotKeys {
         v1::HotReply {
             keys: keys.collect(),
             shards: shards.collect(),
+            listings: listings.collect(),
             reads_per_second,
             writes_per_second,
             window_ms: span.as_millis() as u32,
@@ -206,5 +261,26 @@ mod tests {
         assert!(hot.seconds.lock().len() as u64 <= WINDOW_S);
         let idle = hot.rates(end + Duration::from_secs(WINDOW_S));
         assert!(idle.keys.is_empty() && idle.shards.is_empty());
+    }
+
+    #[test]
+    fn costly_prefix_keeps_its_rate_among_more_cheap_ones_than_fit() {
+        let hot = HotKeys::new(Instant::now());
+        for number in 0..200 {
+            let now = hot.origin + Duration::from_millis(50 * number);
+            let costly = ListingCost { rounds: 1, busy: Duration::from_millis(25) };
+            hot.record_listing(b"user:", costly, now);
+            for other in 0..20 {
+                let cheap = ListingCost { rounds: 1, busy: Duration::from_micros(1) };
+                hot.record_listing(format!("{number}-{other}").as_bytes(), cheap, now);
+            }
+        }
+        assert!(hot.seconds.lock().iter().all(|second| second.listings.len() <= 2 * KEPT_KEYS));
+        let end = hot.origin + Duration::from_secs(10);
+        let listings = hot.rates(end).listings;
+        let user = listings.iter().find(|listing| listing.prefix() == b"user:").unwrap();
+        assert_eq!(user.listings_per_second, 20.0);
+        assert_eq!(user.cores, 0.5);
+        assert_eq!(hot.rates(end + Duration::from_secs(WINDOW_S)).listings, []);
     }
 }

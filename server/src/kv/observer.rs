@@ -1,8 +1,9 @@
 //! Everything that a node records about requests: metrics, hot keys, slow requests and traces.
 //!
-//! Invariant: an ordinary request takes no lock here. Only sampled and slow requests do.
+//! Invariant: an ordinary request takes no lock here. Only sampled and slow requests do, and listings without a tag.
 
 mod keys;
+mod listings;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use super::hot::{self, HotKeys};
 use super::metrics::{RequestMetrics, Timer};
 use super::slow::SlowLog;
 use super::trace::TraceParent;
+use crate::operation::scan_slices::SliceScan;
 use crate::serving::ServingCell;
 
 /// The settings of an [`Observer`].
@@ -71,7 +73,7 @@ impl Observer {
         [false, true].map(|of_writes| self.metrics.totals(of_writes))
     }
 
-    /// The recent rates of all shards and of the busiest keys, in no particular order.
+    /// The recent rates of all shards, and of the busiest keys and listings, in no particular order.
     #[must_use]
     pub fn hot(&self) -> v1::HotReply {
         self.hot.rates(Instant::now())
@@ -123,6 +125,15 @@ impl Observer {
     pub(super) fn shed(&self, timer: &Timer, count: u64) {
         if self.options.has_metrics {
             self.metrics.shed(timer, count);
+        }
+    }
+
+    /// Counts a scan's call that has kept its thread `busy`, if it belongs to a short listing without a tag.
+    pub(super) fn scanned(&self, scan: &SliceScan, reply: &v1::ScanSlicesReply, busy: Duration) {
+        if self.options.has_metrics && listings::is_costly(scan, reply) {
+            let prefix = listings::group_of(scan.range.key_prefix());
+            let rounds = u64::from(scan.token.micro_slice() == 0);
+            self.hot.record_listing(prefix, hot::ListingCost { rounds, busy }, Instant::now());
         }
     }
 

@@ -129,7 +129,7 @@ pub enum Action {
     /// Look for problems and say what to do about them; exits with 1 if there are any
     #[command(after_help = doctor::HELP)]
     Doctor,
-    /// List the busiest keys and shards
+    /// List the busiest keys, shards and listings
     #[command(after_help = hot::HELP)]
     Hot(hot::Args),
     /// List nodes with their state, addresses, zone, weight and load

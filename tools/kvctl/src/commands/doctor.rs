@@ -21,9 +21,10 @@ pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
 lag, overload, slow nodes, slow or broken links, wrong clocks, low limits, full disks, expiring certificates,
 mixed versions and poor placement. It shows the age of the backup log, and warns if it has fallen behind.
-It also advises when to add or drain a node, when sizes or loads are uneven, and when the shard count limits
-the cluster. Once the nodes have three days of history, it shows the growth per day and the days until the
-first disk is full. Idle nodes measure their disks with a few small writes; nothing else is changed.
+It also advises when to add or drain a node, when sizes or loads are uneven, when listings without a {tag}
+are costly, and when the shard count limits the cluster. Once the nodes have three days of history, it shows
+the growth per day and the days until the first disk is full. Idle nodes measure their disks with a few small
+writes; nothing else is changed.
 A table shows each node's live data, watch history, dead bytes and log.
 --timeout applies to each request.
 
@@ -41,6 +42,8 @@ const SAMPLES: usize = 4;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1_050);
 /// An overloaded cluster answers slowly, and its operator needs the report soon.
 const OVERLOAD_TIME_LIMIT: Duration = Duration::from_millis(4_600);
+/// The most prefixes that `Admin.Hot` reports.
+const HOT_LIMIT: u32 = 100;
 
 #[derive(Serialize)]
 struct View {
@@ -64,8 +67,18 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
         }
     };
     // The report lists the checks that lack an answer.
-    let _ = until(deadline, Box::pin(ask_manager)).await;
+    let admin = observer.client().admin();
+    let (_, hot) = tokio::join!(
+        until(deadline, Box::pin(ask_manager)),
+        until(deadline, Box::pin(admin.hot(HOT_LIMIT))),
+    );
+    let listings = hot.and_then(Result::ok).map(|hot| hot.listings);
+    let has_listings = listings.is_some();
+    evidence.listings = listings.unwrap_or_default();
     let mut report = diagnose(&evidence)?;
+    if !has_listings {
+        report.skipped.push("listings without a tag (the nodes did not report them)".to_owned());
+    }
     if evidence.growth.is_none() {
         report.skipped.push(
             "shard count, sizes and loads (the manager did not report its growth settings)"

@@ -1,4 +1,4 @@
-//! `kvctl hot`: the keys and shards with the most requests in the last few seconds, summed over all nodes.
+//! `kvctl hot`: the busiest keys, shards and listings without a tag in the last few seconds, summed over all nodes.
 
 use annulus_client::Error;
 use annulus_proto::v1;
@@ -13,8 +13,9 @@ use crate::context::Context;
 use crate::output::Answer;
 
 pub const HELP: &str = "\
-Rates are estimated from samples of the last few seconds. Scans are not counted. With access control, the
-names of keys that you may not read are hidden.
+Rates are estimated from samples of the last few seconds. Scans do not count for keys and shards. A third
+list shows short listings without a {tag}, which seek in every shard, and the cores that they keep busy.
+With access control, the keys and prefixes that you may not read are hidden.
 
 Examples:
   kvctl hot
@@ -22,7 +23,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Number of keys, and of shards, to list: 1 to 100
+    /// Number of rows in each list: 1 to 100
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = count_in(1..=100_u32))]
     pub limit: u32,
 }
@@ -34,6 +35,7 @@ struct HotView {
     writes_per_second: f64,
     keys: Vec<HotKeyView>,
     shards: Vec<LoadView>,
+    listings: Vec<ListingView>,
     /// Nodes whose requests are not counted, because they did not respond or run an older release.
     missing_nodes: Vec<u32>,
 }
@@ -48,6 +50,18 @@ struct HotKeyView {
     label: String,
     #[serde(flatten)]
     load: LoadView,
+}
+
+/// Neither form of the prefix is present if the caller may not read it.
+#[derive(Debug, Serialize)]
+struct ListingView {
+    #[serde(flatten)]
+    prefix: Option<BytesField>,
+    /// The prefix as the table shows it.
+    #[serde(skip)]
+    label: String,
+    listings_per_second: f64,
+    cores: f64,
 }
 
 #[derive(Debug, Serialize)]
@@ -77,17 +91,17 @@ fn view(reply: &v1::HotReply, table: &RoutingTable, encoding: Encoding) -> HotVi
     };
     let key = |hot: &v1::HotKey| {
         let key = hot.key.as_deref().map(|key| BytesField::new("key", key));
-        let label = match hot.key.as_deref().map(|key| encoding.show(key)) {
-            None => "(hidden)".to_owned(),
-            Some((text, true)) => format!("{text} (base64)"),
-            Some((text, false)) => {
-                text.replace('\r', "\\r").replace('\n', "\\n").replace('\t', "\\t")
-            }
-        };
+        let label = label(hot.key.as_deref(), encoding);
         let load = load(hot.shard, hot.reads_per_second, hot.writes_per_second);
         HotKeyView { key, label, load }
     };
     let shard = |hot: &v1::HotShard| load(hot.shard, hot.reads_per_second, hot.writes_per_second);
+    let listing = |hot: &v1::HotListing| ListingView {
+        prefix: hot.prefix.as_deref().map(|prefix| BytesField::new("prefix", prefix)),
+        label: label(hot.prefix.as_deref(), encoding),
+        listings_per_second: hot.listings_per_second,
+        cores: hot.cores,
+    };
     let mut missing_nodes = [&reply.silent[..], &reply.outdated].concat();
     missing_nodes.sort_unstable();
     HotView {
@@ -96,8 +110,34 @@ fn view(reply: &v1::HotReply, table: &RoutingTable, encoding: Encoding) -> HotVi
         writes_per_second: reply.writes_per_second,
         keys: reply.keys.iter().map(key).collect(),
         shards: reply.shards.iter().map(shard).collect(),
+        listings: reply.listings.iter().map(listing).collect(),
         missing_nodes,
     }
+}
+
+/// Shows a key or a prefix in one line.
+fn label(bytes: Option<&[u8]>, encoding: Encoding) -> String {
+    match bytes.map(|bytes| encoding.show(bytes)) {
+        None => "(hidden)".to_owned(),
+        Some((text, _)) if text.is_empty() => "(no prefix)".to_owned(),
+        Some((text, true)) => format!("{text} (base64)"),
+        Some((text, false)) => text.replace('\r', "\\r").replace('\n', "\\n").replace('\t', "\\t"),
+    }
+}
+
+fn listings_text(listings: &[ListingView]) -> String {
+    if listings.is_empty() {
+        return String::new();
+    }
+    let table = Table::of(
+        listings,
+        [
+            (numbers("listings/s"), |listing| format!("{:.1}", listing.listings_per_second)),
+            (numbers("cores"), |listing| format!("{:.2}", listing.cores)),
+            (words("prefix"), |listing| listing.label.clone()),
+        ],
+    );
+    format!("\nListings without a {{tag}}\n{table}")
 }
 
 fn text(view: &HotView) -> String {
@@ -108,8 +148,12 @@ fn text(view: &HotView) -> String {
             format!("\nNodes not counted (no response, or an older release): {}\n", commas(nodes))
         }
     };
+    let listings = listings_text(&view.listings);
     if view.shards.is_empty() {
-        return format!("No requests were sampled in the last {seconds:.0} s.\n{missing}");
+        let requests = if listings.is_empty() { "requests" } else { "requests for keys" };
+        return format!(
+            "No {requests} were sampled in the last {seconds:.0} s.\n{listings}{missing}"
+        );
     }
     let [shard, leader, reads, writes, share] =
         ["shard", "leader", "reads/s", "writes/s", "share"].map(numbers);
@@ -130,7 +174,7 @@ fn text(view: &HotView) -> String {
     let mut shards = Table::new([shard, leader, reads, writes, share]);
     view.shards.iter().for_each(|load| shards.row(cells(load)));
     format!(
-        "{:.0} reads/s and {:.0} writes/s in the last {seconds:.0} s\n\nBusiest keys\n{keys}\nBusiest shards\n{shards}{missing}",
+        "{:.0} reads/s and {:.0} writes/s in the last {seconds:.0} s\n\nBusiest keys\n{keys}\nBusiest shards\n{shards}{listings}{missing}",
         view.reads_per_second, view.writes_per_second
     )
 }
@@ -149,7 +193,14 @@ mod tests {
             reads_per_second: 20.0,
             writes_per_second: 5.0,
         };
+        let listing = |prefix: Option<&'static [u8]>| v1::HotListing {
+            prefix: prefix.map(Into::into),
+            listings_per_second: 20.0,
+            cores: 0.5,
+            nodes: Vec::new(),
+        };
         let reply = v1::HotReply {
+            listings: vec![listing(Some(b"user:")), listing(Some(b"")), listing(None)],
             keys: vec![key(Some(b"a\nb")), key(Some(b"\x1b[2J\xff")), key(None)],
             shards: vec![v1::HotShard {
                 shard: 7,
@@ -176,6 +227,12 @@ shard  leader  reads/s  writes/s  share  key
 Busiest shards
 shard  leader  reads/s  writes/s  share
     7       -       60        15  75.0%
+
+Listings without a {tag}
+listings/s  cores  prefix
+      20.0   0.50  user:
+      20.0   0.50  (no prefix)
+      20.0   0.50  (hidden)
 
 Nodes not counted (no response, or an older release): 2, 3
 "
