@@ -22,7 +22,8 @@ impl Client {
     /// Starts a batch, which changes several keys atomically in one revision.
     ///
     /// All keys, including those in conditions, must share a routing key, so give them a common `{tag}`. A batch holds
-    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values. For any other keys, use [`Client::txn`].
+    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values. For any other keys, use [`Client::txn`],
+    /// or [`Client::put_many`] if the writes need not be atomic.
     pub fn batch(&self) -> Batch {
         Batch {
             client: self.clone(),
@@ -167,7 +168,8 @@ impl Batch {
             if routing_key(first) != routing_key(key) {
                 let message = format!(
                     "all keys of a batch must share one routing key, but {} and {} do not; give them a common {{tag}}, \
-                     or use a transaction (`txn`, `transact` or `kvctl txn`)",
+                     or use a transaction (`txn`, `transact` or `kvctl txn`); if the writes need not be atomic, \
+                     `put_many` is cheaper",
                     display_key(first),
                     display_key(key)
                 );

@@ -113,7 +113,8 @@ fn check_keys(request: &v1::BatchRequest) -> Result<(), Error> {
         if let Some(index) = keys.iter().position(|key| Some(routing_key(key)) != first) {
             let message = format!(
                 "all keys of a batch must have the same routing key, but element {index} differs \
-                 from the first item; give them a common {{tag}}, or use a transaction (Txn, `kvctl txn`)"
+                 from the first item; give them a common {{tag}}, or use a transaction (Txn, `kvctl txn`); \
+                 if the writes need not be atomic, separate puts are cheaper (`put_many` in the client libraries)"
             );
             return Err(Error::bad_request(field, message));
         }
