@@ -2,7 +2,7 @@
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../client/examples/job_queue.rs"]
-mod job_queue;
+pub(crate) mod job_queue;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../client/examples/leader_election.rs"]
 mod leader_election;
