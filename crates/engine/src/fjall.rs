@@ -17,7 +17,7 @@
 //! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Flushes and
 //! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). One thread merges
 //! tables and frees deleted keys (`compactor`). Until then, scans jump over long runs of them (`gaps`). Writes that
-//! outrun the merges are slowed to their pace (`credit`).
+//! outrun the merges are slowed to their pace (`credit`). Listings skip the large values beside them (`sparse`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -51,6 +51,7 @@ mod reader;
 mod resident;
 mod room;
 mod shrink;
+mod sparse;
 mod sweep;
 mod table_file;
 mod tables;
@@ -203,6 +204,7 @@ impl FjallEngine {
                 throttle,
                 shrinker: Shrinker::default(),
                 export_tables: Mutex::default(),
+                empty_spans: Mutex::default(),
                 options,
                 generation_bytes: options.generation_bytes(),
                 dir: dir.to_owned(),

@@ -174,6 +174,12 @@ pub fn data_range(prefix: Prefix) -> Range<Bytes> {
     successor_range(start)
 }
 
+/// The prefix of a key in a [`data_range`].
+#[must_use]
+pub fn prefix_of(row: &[u8]) -> Option<Prefix> {
+    Some(Prefix(u64::from_be_bytes(*row.strip_prefix(&[DATA])?.first_chunk()?)))
+}
+
 /// The key of one part of a shard's metadata record. Part 0 is the main row.
 #[must_use]
 pub fn record(group: GroupId, shard: ShardId, part: u8, rest: &[u8]) -> Bytes {

@@ -22,6 +22,7 @@ pub mod sled;
 pub mod kind;
 pub mod quarantine;
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -86,6 +87,36 @@ pub trait View: Send + Sync + Debug {
     /// exhausted; otherwise there is at least one row.
     fn chunk(&self, range: Range<Bytes>, bytes: usize) -> Result<(Vec<Row>, bool), EngineError> {
         common::chunk_by_pages(self, range, bytes)
+    }
+
+    /// Iterates lazily over `range`, clamped to the view's range, and in descending order if `reverse`. Unlike the
+    /// other methods, it uses the engine's caches, and its errors never fail the engine. Stop at the first error.
+    fn scan(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_>;
+
+    /// Adds what the view keeps from being freed. Does not block.
+    fn add_retained(&self, _retained: &mut Retained) {}
+}
+
+/// The memory and the disk space that some views keep from being freed. Shared parts count once.
+#[derive(Clone, Debug, Default)]
+pub struct Retained {
+    /// The full size of each memtable, which may yet fill, by its id.
+    memtables: BTreeMap<u64, u64>,
+    /// The size of each table that a compaction has replaced, by its id.
+    tables: BTreeMap<u64, u64>,
+    copied_bytes: u64,
+    spilled_bytes: u64,
+}
+
+impl Retained {
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        self.memtables.values().sum::<u64>() + self.copied_bytes
+    }
+
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.tables.values().sum::<u64>() + self.spilled_bytes
     }
 }
 

@@ -113,7 +113,9 @@ impl Engine for MemoryEngine {
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         let range = ordered(range);
         let rows = page(&self.state.read().rows, range.clone(), usize::MAX);
-        Ok(Arc::new(MemoryView { range, rows: rows.into_iter().collect() }))
+        let bytes =
+            rows.iter().map(|row| size_of::<Row>() + row.0.len() + row.1.len()).sum::<usize>();
+        Ok(Arc::new(MemoryView { range, bytes: bytes as u64, rows: rows.into_iter().collect() }))
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
@@ -146,6 +148,7 @@ impl Reader for RwLockReadGuard<'_, State> {
 
 struct MemoryView {
     range: Range<Bytes>,
+    bytes: u64,
     rows: BTreeMap<Bytes, Bytes>,
 }
 
@@ -162,6 +165,16 @@ impl View for MemoryView {
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         Ok(page(&self.rows, intersect(range, &self.range), limit))
+    }
+
+    fn scan(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        let rows = self.rows.range::<Bytes, _>(intersect(range, &self.range));
+        Box::new(directed(rows, reverse).map(|(key, value)| Ok((key.clone(), value.clone()))))
+    }
+
+    /// Counts every row, because each may be replaced.
+    fn add_retained(&self, retained: &mut crate::Retained) {
+        retained.copied_bytes += self.bytes;
     }
 }
 

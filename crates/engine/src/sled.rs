@@ -360,6 +360,36 @@ impl View for SledView {
             .page(&self.shared.tree, range, limit)
             .map_err(|error| EngineError::failed(READ, error))
     }
+
+    /// Takes the lock for one key at a time, because it blocks writers, and any number of new keys may lie between two
+    /// rows of the view.
+    fn scan(&self, range: Range<Bytes>, reverse: bool) -> crate::Rows<'_> {
+        let mut range = intersect(range, self.undo_log.range());
+        Box::new(std::iter::from_fn(move || {
+            while !range.is_empty() {
+                let _guard = self.shared.lock.read();
+                let (key, value) =
+                    match self.undo_log.first(&self.shared.tree, range.clone(), reverse) {
+                        Ok(first) => first?,
+                        Err(error) => return Some(Err(EngineError::failed(READ, error))),
+                    };
+                if reverse {
+                    range.end = key.clone();
+                } else {
+                    range.start = crate::key::after(&key);
+                }
+                if let Some(value) = value {
+                    return Some(Ok((key, value)));
+                }
+            }
+            None
+        }))
+    }
+
+    /// All undo logs share a bound on their memory.
+    fn add_retained(&self, retained: &mut crate::Retained) {
+        retained.spilled_bytes += self.undo_log.spilled_bytes();
+    }
 }
 
 fn open_database(dir: &Path, cache_bytes: u64) -> ::sled::Result<Db> {

@@ -13,7 +13,7 @@ use crate::Row;
 use crate::common::LastChanges;
 
 /// Memory overhead per change: `Bytes` handles, the map entry and allocator overhead.
-const CHANGE_OVERHEAD_BYTES: usize = 150;
+pub(super) const CHANGE_OVERHEAD_BYTES: usize = 150;
 
 /// Changes that are written to the tree as one batch.
 #[derive(Debug, Default)]

@@ -54,23 +54,11 @@ impl ExportTables {
     pub(super) fn scan<'a>(
         &'a self,
         tree: &'a AnyTree,
-        (memtables, runs): (&'a [Arc<Memtable>], &'a [Vec<Table>]),
+        parts: (&'a [Arc<Memtable>], &'a [Vec<Table>]),
         seqno: SeqNo,
         range: &Range<Bytes>,
-    ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> + use<'a> {
-        let keys = Slice::from(&range.start[..])..Slice::from(&range.end[..]);
-        let mut sources: Vec<BoxedIterator<'a>> = Vec::new();
-        for memtable in memtables {
-            sources.push(Box::new(memtable_rows(memtable, &keys).map(Ok)));
-        }
-        for run in runs {
-            let keys = keys.clone();
-            let rows = move |table| self.reopened(tree, table).range(keys.clone());
-            sources.push(Box::new(overlapping(run, range).iter().flat_map(rows)));
-        }
-        let rows = Merger::new(sources);
-        let rows = rows.filter(move |row| !row.as_ref().is_ok_and(|row| row.key.seqno >= seqno));
-        MvccStream::new(rows).filter(|row| !row.as_ref().is_ok_and(InternalValue::is_tombstone))
+    ) -> BoxedIterator<'a> {
+        Box::new(visible_rows(parts, seqno, range, move |table| Some(self.reopened(tree, table))))
     }
 
     /// Returns `table` itself if its file no longer opens, because its rows may still be readable.
@@ -89,6 +77,28 @@ impl ExportTables {
     }
 }
 
+/// Like [`ExportTables::scan`], but reads each table through the handle that `open` returns, or skips it.
+pub(super) fn visible_rows<'a, F: Fn(&Table) -> Option<Table> + Clone + Send + 'a>(
+    (memtables, runs): (&'a [Arc<Memtable>], &'a [Vec<Table>]),
+    seqno: SeqNo,
+    range: &Range<Bytes>,
+    open: F,
+) -> impl DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + use<'a, F> {
+    let keys = Slice::from(&range.start[..])..Slice::from(&range.end[..]);
+    let mut sources: Vec<BoxedIterator<'a>> = Vec::new();
+    for memtable in memtables {
+        sources.push(Box::new(memtable_rows(memtable, &keys).map(Ok)));
+    }
+    for run in runs {
+        let keys = keys.clone();
+        let tables = overlapping(run, range).iter().filter_map(open.clone());
+        sources.push(Box::new(tables.flat_map(move |table| table.range(keys.clone()))));
+    }
+    let rows = Merger::new(sources);
+    let rows = rows.filter(move |row| !row.as_ref().is_ok_and(|row| row.key.seqno >= seqno));
+    MvccStream::new(rows).filter(|row| !row.as_ref().is_ok_and(InternalValue::is_tombstone))
+}
+
 /// The tables of a sorted run that may have keys in `range`.
 pub(super) fn overlapping<'a>(run: &'a [Table], range: &Range<Bytes>) -> &'a [Table] {
     let run = &run[run.partition_point(|it| it.metadata.key_range.max()[..] < range.start[..])..];
@@ -96,7 +106,7 @@ pub(super) fn overlapping<'a>(run: &'a [Table], range: &Range<Bytes>) -> &'a [Ta
 }
 
 /// All versions of the keys, newest first.
-fn memtable_rows<'a>(
+pub(super) fn memtable_rows<'a>(
     memtable: &'a Memtable,
     keys: &Range<Slice>,
 ) -> impl DoubleEndedIterator<Item = InternalValue> + Send + use<'a> {

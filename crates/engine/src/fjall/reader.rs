@@ -15,7 +15,8 @@ use lsm_tree::{Slice, Table};
 use super::buffer::merge;
 use super::export::overlapping;
 use super::gaps::{Gaps, SLOW_STEP};
-use super::writer::Shared;
+use super::sparse::Probe;
+use super::writer::{Latest, Shared};
 use super::{stored, value_of};
 use crate::common::{LastChanges, directed, ordered};
 use crate::{EngineError, Reader, Rows};
@@ -24,6 +25,8 @@ use crate::{EngineError, Reader, Rows};
 const PREFETCHED_RANGES: usize = 8;
 /// Tables with larger blocks are not prefetched, because the blocks would not stay cached until they are used.
 const MAX_PREFETCHED_BLOCK_BYTES: u64 = 64 * 1024;
+/// Four slices and their shard's metadata. A reader of fewer ranges gains too little from a probe.
+const MIN_PROBED_RANGES: usize = 6;
 
 pub(super) struct FjallReader<'a> {
     shared: &'a Shared,
@@ -33,11 +36,20 @@ pub(super) struct FjallReader<'a> {
     ranges: Vec<Range<Bytes>>,
     /// The ranges before this position need no prefetching.
     prefetched: Cell<usize>,
+    probe: Option<Probe<'a>>,
 }
 
 impl<'a> FjallReader<'a> {
     pub(super) fn new(shared: &'a Shared, ranges: &[Range<Bytes>]) -> Self {
-        let latest = shared.latest.read();
+        if ranges.len() < MIN_PROBED_RANGES {
+            return Self::of(shared, &shared.latest.read(), ranges);
+        }
+        let (reader, probe) =
+            Probe::beside(shared, ranges, |latest| Self::of(shared, latest, ranges));
+        Self { probe, ..reader }
+    }
+
+    fn of(shared: &'a Shared, latest: &Latest, ranges: &[Range<Bytes>]) -> Self {
         let overlay = |range: &Range<Bytes>| {
             latest.buffer.overlay(&ordered(range.clone()), usize::MAX).changes
         };
@@ -49,6 +61,7 @@ impl<'a> FjallReader<'a> {
             changes,
             ranges: ranges.to_vec(),
             prefetched: Cell::new(0),
+            probe: None,
         }
     }
 
@@ -82,7 +95,7 @@ impl<'a> FjallReader<'a> {
     }
 }
 
-fn has_small_blocks(table: &Table) -> bool {
+pub(super) fn has_small_blocks(table: &Table) -> bool {
     table.metadata.file_size <= table.metadata.data_block_count * MAX_PREFETCHED_BLOCK_BYTES
 }
 
@@ -102,6 +115,9 @@ impl Reader for FjallReader<'_> {
         }
         let changes = self.changes.range::<Bytes, _>(range.clone());
         let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
+        if self.probe.as_ref().is_some_and(|probe| probe.is_empty(&range)) {
+            return Box::new(merge(std::iter::empty(), directed(changes, reverse), reverse));
+        }
         let open = |part| stored(self.shared, &self.tree, part);
         let mut stored = Arc::clone(&self.gaps).rows(range, reverse, SLOW_STEP, open).peekable();
         let started = Instant::now();

@@ -7,26 +7,32 @@
 use std::fmt;
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use annulus_runtime::blocking::in_place;
 use bytes::Bytes;
 use lsm_tree::{AbstractTree as _, InternalValue, Memtable, SeqNo, Table, Tree};
 
-use super::buffer::{merge, merged};
-use super::export::{ExportTables, overlapping};
-use super::read_failed;
+use super::buffer::{CHANGE_OVERHEAD_BYTES, merge, merged};
+use super::export::{ExportTables, overlapping, visible_rows};
+use super::reader::has_small_blocks;
+use super::sparse::lacks_rows;
 use super::writer::Shared;
-use crate::common::{LastChanges, intersect};
-use crate::{EngineError, Row, View, key};
+use super::{is_environmental, read_failed};
+use crate::common::{LastChanges, READ, directed, intersect};
+use crate::{EngineError, Retained, Row, Rows, View, key};
 
-type Items<'a> = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + 'a>;
+type Items<'a> = Box<dyn DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + 'a>;
 type Scan = Box<dyn Fn(&Range<Bytes>) -> Items<'static> + Send + Sync>;
 
 pub(super) struct FjallView {
     /// Buffered changes, which are newer than the rows of the tree.
     changes: LastChanges,
+    changed_bytes: usize,
     pinned: Pinned,
+    /// The sorted runs' tables that the view keeps.
+    runs: Vec<Vec<Table>>,
     seqno: SeqNo,
     shared: Arc<Shared>,
     range: Range<Bytes>,
@@ -35,11 +41,11 @@ pub(super) struct FjallView {
 enum Pinned {
     Parts {
         memtables: Vec<Arc<Memtable>>,
-        runs: Vec<Vec<Table>>,
-        tables: Arc<ExportTables>,
+        /// Set by the first export.
+        tables: OnceLock<Arc<ExportTables>>,
     },
     /// lsm-tree's own scan, through the block cache. The parts are not known before the first write or during a flush.
-    Version(Scan),
+    Version { scan: Scan, active_memtable: u64 },
 }
 
 impl FjallView {
@@ -47,7 +53,7 @@ impl FjallView {
     pub(super) fn new(shared: &Arc<Shared>, range: Range<Bytes>) -> Self {
         let tree = &shared.keyspace.tree;
         // This may block: flushes and compactions hold the same lock while they sync the manifest.
-        let (changes, seqno, pinned) = in_place(|| {
+        let (changes, seqno, pinned, runs) = in_place(|| {
             let version = tree.current_version();
             let (changes, snapshot, resident) = {
                 let latest = shared.latest.read();
@@ -57,40 +63,71 @@ impl FjallView {
             let seqno = snapshot.seqno();
             // The tables of that moment lack a row of the snapshot only if a memtable has it or `changes` hides it.
             let pinned = match resident.filter(|_| tree.current_version().id() == version.id()) {
-                Some(resident) => Pinned::Parts {
-                    memtables: resident.memtables.clone(),
-                    runs: (version.iter_levels().flat_map(|level| level.iter()))
-                        .map(|run| overlapping(run, &range).to_vec())
-                        .collect(),
-                    tables: ExportTables::shared(&shared.export_tables, tree),
-                },
+                Some(resident) => {
+                    Pinned::Parts { memtables: resident.memtables.clone(), tables: OnceLock::new() }
+                }
                 None => {
                     let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
-                    Pinned::Version(Box::new(move |range| {
+                    let active_memtable = version.active_memtable.id();
+                    let scan: Scan = Box::new(move |range| {
                         let rows = Tree::create_internal_range::<Bytes, _>;
                         Box::new(rows(version.clone(), range, seqno, None))
-                    }))
+                    });
+                    Pinned::Version { scan, active_memtable }
                 }
             };
-            (changes, seqno, pinned)
+            let mut runs = Vec::new();
+            for run in version.iter_levels().flat_map(|level| level.iter()) {
+                runs.push(match pinned {
+                    Pinned::Parts { .. } => overlapping(run, &range).to_vec(),
+                    Pinned::Version { .. } => run.to_vec(),
+                });
+            }
+            (changes, seqno, pinned, runs)
         });
-        Self { changes, pinned, seqno, shared: Arc::clone(shared), range }
+        let mut changed_bytes = 0;
+        for (key, value) in &changes {
+            changed_bytes +=
+                CHANGE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+        }
+        Self { changes, changed_bytes, pinned, runs, seqno, shared: Arc::clone(shared), range }
+    }
+
+    /// Converts the error of a scan. `read_failed` would fail the engine if the bad table has been replaced.
+    fn scan_failed(&self, range: &Range<Bytes>, error: ::fjall::Error) -> EngineError {
+        let findings = &self.shared.findings;
+        for table in self.runs.iter().flat_map(|run| overlapping(run, range)) {
+            if !is_environmental(&error) && !is_replaced(table) && !findings.has_bad_table() {
+                findings.verify(table);
+            }
+        }
+        EngineError::failed(READ, error)
     }
 
     fn stored(&self, range: &Range<Bytes>) -> impl Iterator<Item = Result<Row, EngineError>> {
         let items: Items<'_> = match &self.pinned {
-            Pinned::Parts { memtables, runs, tables } => {
+            Pinned::Parts { memtables, tables } => {
                 let tree = &self.shared.keyspace.tree;
-                Box::new(tables.scan(tree, (memtables, runs), self.seqno, range))
+                let tables =
+                    tables.get_or_init(|| ExportTables::shared(&self.shared.export_tables, tree));
+                tables.scan(tree, (memtables, &self.runs), self.seqno, range)
             }
-            Pinned::Version(scan) => scan(range),
+            Pinned::Version { scan, .. } => scan(range),
         };
         let bounds = (Included(&range.start[..]), Excluded(&range.end[..]));
         items.map(move |item| {
             let item = item.map_err(|error| read_failed(&self.shared, bounds, error.into()))?;
-            Ok((Bytes::copy_from_slice(&item.key.user_key), Bytes::copy_from_slice(&item.value)))
+            Ok(row_of(&item))
         })
     }
+}
+
+fn row_of(item: &InternalValue) -> Row {
+    (Bytes::copy_from_slice(&item.key.user_key), Bytes::copy_from_slice(&item.value))
+}
+
+fn is_replaced(table: &Table) -> bool {
+    table.is_deleted.load(Ordering::Acquire)
 }
 
 impl fmt::Debug for FjallView {
@@ -134,6 +171,47 @@ impl View for FjallView {
             }
         }
         Ok((chunk, true))
+    }
+
+    fn scan(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        let range = intersect(range, &self.range);
+        if range.is_empty() {
+            return Box::new(std::iter::empty());
+        }
+        let items: Items<'_> = match &self.pinned {
+            Pinned::Parts { memtables, .. } => {
+                let keys = range.clone();
+                let open = move |table: &Table| {
+                    let is_needed = has_small_blocks(table)
+                        || !lacks_rows(&self.shared.empty_spans, table, &keys);
+                    is_needed.then(|| table.clone())
+                };
+                Box::new(visible_rows((memtables, &self.runs), self.seqno, &range, open))
+            }
+            Pinned::Version { scan, .. } => scan(&range),
+        };
+        let changes = directed(self.changes.range::<Bytes, _>(range.clone()), reverse);
+        let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
+        let stored = directed(items, reverse).map(move |item| match item {
+            Ok(item) => Ok(row_of(&item)),
+            Err(error) => Err(self.scan_failed(&range, error.into())),
+        });
+        Box::new(merge(stored, changes, reverse))
+    }
+
+    fn add_retained(&self, retained: &mut Retained) {
+        let memtables: Vec<u64> = match &self.pinned {
+            Pinned::Parts { memtables, .. } => memtables.iter().map(|it| it.id()).collect(),
+            // The previous memtable may be waiting for its flush.
+            Pinned::Version { active_memtable: id, .. } => vec![*id, id.saturating_sub(1)],
+        };
+        for id in memtables {
+            retained.memtables.insert(id, self.shared.options.memtable_bytes);
+        }
+        retained.copied_bytes += self.changed_bytes as u64;
+        for table in self.runs.iter().flatten().filter(|table| is_replaced(table)) {
+            retained.tables.insert(table.id(), table.metadata.file_size);
+        }
     }
 }
 
@@ -202,7 +280,7 @@ mod tests {
             views.push((view, model.clone()));
         }
         let cache = &engine.shared.keyspace.tree.tree_config().cache;
-        views.sort_by_key(|(view, _)| matches!(view.pinned, Pinned::Version(_)));
+        views.sort_by_key(|(view, _)| matches!(view.pinned, Pinned::Version { .. }));
         assert!(matches!(views[30].0.pinned, Pinned::Parts { .. }));
         for (view, model) in &views {
             let cached = cache.size();
@@ -214,8 +292,48 @@ mod tests {
                 let first_three = rows[..rows.len().min(3)].to_vec();
                 assert_eq!(view.chunk(range, 7_000).unwrap(), (first_three, rows.len() < 3));
             }
-            assert!(matches!(view.pinned, Pinned::Version(_)) || cache.size() <= cached);
+            assert!(matches!(view.pinned, Pinned::Version { .. }) || cache.size() <= cached);
         }
+        for (view, model) in &views {
+            let range = Bytes::from(vec![3])..Bytes::from(vec![35]);
+            let rows = || model.range(range.clone()).map(|(key, it)| (key.clone(), it.clone()));
+            let scan = |reverse| view.scan(range.clone(), reverse).map(Result::unwrap);
+            assert!(scan(false).eq(rows()), "ascending");
+            assert!(scan(true).eq(rows().rev()), "descending");
+        }
+    }
+
+    #[test]
+    fn views_count_shared_parts_once_and_a_bad_replaced_table_fails_only_their_scans() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = FjallOptions { cache_bytes: 0, ..FjallOptions::default() };
+        let engine = FjallEngine::open(dir.path(), options).unwrap();
+        let put = |key: &'static str| {
+            let mut batch = Batch::default();
+            batch.put(key, "value");
+            engine.apply(batch).unwrap();
+            engine.shared.drain().unwrap();
+        };
+        put("key");
+        engine.shared.flush().unwrap();
+        put("other");
+        let all = Bytes::from("k")..Bytes::from("l");
+        let views = [(); 2].map(|()| FjallView::new(&engine.shared, all.clone()));
+        let retained = || {
+            let mut retained = Retained::default();
+            views.iter().for_each(|view| view.add_retained(&mut retained));
+            (retained.memory_bytes(), retained.disk_bytes())
+        };
+        let memtable_bytes = engine.shared.options.memtable_bytes;
+        assert_eq!(retained(), (memtable_bytes, 0));
+
+        engine.reclaim_space().unwrap();
+        let table = views[0].runs.iter().flatten().next().unwrap();
+        assert_eq!(retained(), (memtable_bytes, table.metadata.file_size));
+        RealDisk.open(&table.path, Open::Write).unwrap().write_all_at(&[0xff; 64], 0).unwrap();
+        assert!(views[0].scan(all, false).next().unwrap().is_err());
+        assert_eq!(engine.damage(), []);
+        put("later");
     }
 
     #[test]

@@ -33,6 +33,7 @@ use super::partitions::Partitions;
 use super::resident::{MemtableMark, Resident};
 use super::room::Room;
 use super::shrink::Shrinker;
+use super::sparse::Spans;
 use super::throttle::Throttle;
 use super::{FjallOptions, check, is_environmental};
 use crate::lookup_meter::LookupMeter;
@@ -77,6 +78,7 @@ pub(super) struct Shared {
     pub(super) throttle: Throttle,
     pub(super) shrinker: Shrinker,
     pub(super) export_tables: Mutex<Weak<ExportTables>>,
+    pub(super) empty_spans: Mutex<Spans>,
     pub(super) options: FjallOptions,
     /// Buffered changes are written without the batching delay once they reach this size.
     pub(super) generation_bytes: usize,

@@ -20,6 +20,7 @@ use parking_lot::RwLock;
 
 use super::owned;
 use crate::Row;
+use crate::common::directed;
 
 /// Memory overhead per row: two `Bytes` handles and the map entry, rounded up.
 const ROW_BYTES: usize = 96;
@@ -56,6 +57,7 @@ pub(super) struct UndoLog {
     memory: Arc<ViewMemory>,
     overflow: Tree,
     kept: RwLock<Saved>,
+    spilled_bytes: AtomicUsize,
 }
 
 enum Saved {
@@ -76,7 +78,11 @@ impl UndoLog {
         overflow: Tree,
     ) -> Self {
         let kept = RwLock::new(Saved::Memory { rows: BTreeMap::new(), bytes: 0 });
-        Self { number, range, memory, overflow, kept }
+        Self { number, range, memory, overflow, kept, spilled_bytes: AtomicUsize::new(0) }
+    }
+
+    pub(super) fn spilled_bytes(&self) -> u64 {
+        self.spilled_bytes.load(Relaxed) as u64
     }
 
     pub(super) fn range(&self) -> &Range<Bytes> {
@@ -141,8 +147,37 @@ impl UndoLog {
         }
     }
 
+    /// The first key of `range`, or the last if `reverse`, that exists now or did as of the view. The value is that of
+    /// the view, so it is `None` for a key that was added later. `range` is as for [`Self::page`].
+    pub(super) fn first(
+        &self,
+        tree: &Tree,
+        range: Range<Bytes>,
+        reverse: bool,
+    ) -> Result<Option<(Bytes, Option<Bytes>)>> {
+        let current = directed(tree.range(range.clone()), reverse).next().transpose()?;
+        let current = current.map(owned).map(|(key, value)| (key, Some(value)));
+        let saved = match &*self.kept.read() {
+            Saved::Memory { rows, .. } => {
+                let first = directed(rows.range::<Bytes, _>(range), reverse).next();
+                first.map(|(key, value)| (key.clone(), value.clone()))
+            }
+            Saved::Overflow => {
+                let stored = self.stored_key(&range.start)..self.stored_key(&range.end);
+                directed(self.overflow.range(stored), reverse).next().transpose()?.map(saved_row)
+            }
+        };
+        let is_current_first = match (&current, &saved) {
+            (Some((current, _)), Some((saved, _))) if reverse => current > saved,
+            (Some((current, _)), Some((saved, _))) => current < saved,
+            (_, saved) => saved.is_none(),
+        };
+        Ok(if is_current_first { current } else { saved })
+    }
+
     fn store(&self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         self.overflow.insert(self.stored_key(key), encode(value))?;
+        self.spilled_bytes.fetch_add(ROW_BYTES + key.len() + value.map_or(0, <[u8]>::len), Relaxed);
         Ok(())
     }
 

@@ -157,6 +157,14 @@ impl Run {
             let read = |range, limit| open_view.view.rows(range, limit).expect("rows");
             let wanted = expected(&open_view.model, &open_view.range, usize::MAX);
             assert_eq!(paged(everything(), 3, read), wanted, "a view of {:?}", open_view.range);
+            let scan =
+                |reverse| open_view.view.scan(everything(), reverse).map(|row| row.expect("scan"));
+            assert!(scan(false).eq(wanted.iter().cloned()), "a scan of {:?}", open_view.range);
+            assert!(
+                scan(true).eq(wanted.iter().rev().cloned()),
+                "a reverse scan of {:?}",
+                open_view.range
+            );
             for key in self.model.keys().filter(|key| open_view.range.contains(*key)) {
                 assert_eq!(
                     open_view.view.get(key).expect("get"),

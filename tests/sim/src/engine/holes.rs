@@ -142,4 +142,11 @@ impl View for Checked<(Arc<dyn View>, Range<Bytes>)> {
         let range = range.start.max(bounds.start.clone())..range.end.min(bounds.end.clone());
         self.1.check_page(&range, limit, view.rows(range.clone(), limit)?)
     }
+
+    fn scan(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        match self.1.check(|| range.clone()) {
+            Ok(()) => self.0.0.scan(range, reverse),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
+    }
 }
