@@ -8,6 +8,7 @@ mod audit;
 mod fixture;
 mod matrix;
 mod sign_in;
+mod snapshots;
 
 use std::time::Duration;
 
@@ -47,6 +48,7 @@ async fn every_caller_gets_exactly_its_rights() {
     Box::pin(reader_checks_only_its_own_ranges(&fixture)).await;
     Box::pin(only_nodes_pause_writes_for_a_backup(&fixture)).await;
     Box::pin(snapshot_needs_read_access_to_all_keys(&fixture)).await;
+    Box::pin(snapshots::check(&fixture)).await;
     Box::pin(scans_reveal_nothing_outside_the_grant(&fixture)).await;
     Box::pin(leased_writes_keep_their_order(&fixture)).await;
     Box::pin(rate_limit_counts_each_pipelined_call(&fixture)).await;
@@ -317,10 +319,13 @@ async fn reader_checks_only_its_own_ranges(fixture: &Fixture) {
 
 /// The matrix shows that these roles may call `Control` with other actions.
 async fn only_nodes_pause_writes_for_a_backup(fixture: &Fixture) {
-    use v1::BackupAction::{Cut, Drain, Hold, HoldMark, Mark};
+    use v1::BackupAction::{
+        CloseSnapshot, Cut, CutSnapshot, Drain, Hold, HoldMark, HoldSnapshot, Mark, PrepareSnapshot,
+    };
+    let for_snapshots = [PrepareSnapshot, HoldSnapshot, CutSnapshot, CloseSnapshot];
     for role in [Role::Auditor, Role::Boss, Role::Admin] {
         let stub = fixture.stub(role, 1).await;
-        for action in [Drain, Hold, Cut, HoldMark, Mark] {
+        for action in [Drain, Hold, Cut, HoldMark, Mark].into_iter().chain(for_snapshots) {
             let request =
                 v1::ControlBackupRequest { node: 1, action: action.into(), ..Default::default() };
             assert_forbidden(stub.unary::<()>("/annulus.v1.Backup/Control", request).await);

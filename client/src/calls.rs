@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use annulus_proto::calls::KvRequest as _;
-use annulus_proto::convert::{ConvertError, Header};
+use annulus_proto::convert::{ConvertError, Header, SnapshotToken};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
@@ -64,8 +64,10 @@ mod incr;
 pub(crate) mod lease;
 mod lease_lookup;
 mod multi;
+mod put_many;
 mod read;
 mod scan_slices;
+mod snapshot_ref;
 mod status;
 mod txn;
 mod txn_error;
@@ -81,6 +83,7 @@ pub use incr::{Counted, Incr};
 pub use lease_lookup::ListedLease;
 pub(crate) use multi::CountValues;
 pub use multi::{KeyError, MultiGet};
+pub use put_many::{PutFailure, PutMany, PutManyError};
 pub(crate) use read::selector_for;
 pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};
@@ -90,6 +93,7 @@ pub use txn_get::TxnGet;
 pub use write::{Cas, Delete, Put, Written};
 
 pub(crate) use scan_slices::{ScanSlices, SlicesRead};
+pub(crate) use snapshot_ref::SnapshotRef;
 pub(crate) use status::StatusQuery;
 pub(crate) use txn::{check_range, is_mutation, needs_newer_node};
 pub(crate) use writer::{CloseWriter, OpenWriter};
@@ -123,6 +127,10 @@ pub(crate) trait Call: Sync {
     }
     /// The lock that a mutation depends on.
     fn fence(&self) -> Option<&Fence> {
+        None
+    }
+    /// The snapshot that the call reads, which decides its node.
+    fn snapshot(&self) -> Option<&SnapshotToken> {
         None
     }
     /// For a forwarded call, the operation id that its original caller assigned.
@@ -170,6 +178,9 @@ impl<'a, C: Call> Prepared<'a, C> {
     }
 
     pub(crate) fn selector(&self, turn: usize) -> Selector {
+        if let Some(snapshot) = self.call.snapshot() {
+            return Selector::Keeper(snapshot.node_of(self.message.token()));
+        }
         let needs_leader = self.message.spec().routing.needs_leader();
         if needs_leader { Selector::Leader } else { self.call.selector(turn) }
     }
@@ -229,6 +240,7 @@ impl<'a, C: Call> Prepared<'a, C> {
             | Message::RevokeLease(_)
             | Message::ListLeases(_)
             | Message::GetKeyLease(_)
+            | Message::OpenSnapshot(_)
             | Message::OpStatus(_) => return None,
         };
         self.call.decode(answer, attempts).ok()
@@ -254,7 +266,7 @@ fn check_count(field: &'static str, actual: usize, expected: usize) -> Result<()
 }
 
 /// Converts a TTL to milliseconds, rounding up so that a key never expires early.
-fn ttl_ms(ttl: Duration) -> u64 {
+pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

@@ -40,7 +40,7 @@ pub use self::builder::Builder;
 pub(crate) use self::discovery::send_routes;
 use self::exactly_once::WriterPool;
 use crate::cached::Caches;
-use crate::calls::{Call, CloseWriter, Prepared};
+use crate::calls::{Call, CloseWriter, Prepared, SnapshotRef};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::error::Error;
 use crate::explain::Probes;
@@ -268,7 +268,12 @@ impl Client {
             let deadline = Deadline::after(&inner.env.clock, span);
             let selector = call.selector(inner.turn.fetch_add(1, Ordering::Relaxed));
             let driven = inner.drive(call, selector, &deadline, true).await;
-            driven.map_err(Error::from)
+            match driven {
+                Err(error) if call.call.snapshot().is_some() => {
+                    Err(SnapshotRef::explain(error.into()))
+                }
+                driven => driven.map_err(Error::from),
+            }
         };
         if let Some(observation) = &call.observation {
             observation.finish();

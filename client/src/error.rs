@@ -54,7 +54,7 @@ impl Error {
     }
 
     /// The name of the limit behind an [`ErrorKind::Overloaded`]. Unlike [`Self::limit`], it covers `request_memory`,
-    /// `request_ids` and `compaction`.
+    /// `request_ids`, `compaction` and `snapshots`.
     #[must_use]
     pub fn limit_name(&self) -> Option<&'static str> {
         Limit::describe(&self.kind, self.retry_after_ms).map(|(name, _)| name)
@@ -64,6 +64,12 @@ impl Error {
     #[must_use]
     pub fn is_lease_ended(&self) -> bool {
         self.kind.is_lease_ended()
+    }
+
+    /// Whether a read failed because its snapshot has expired, was closed or was lost.
+    #[must_use]
+    pub fn is_snapshot_ended(&self) -> bool {
+        self.kind.is_snapshot_ended()
     }
 
     /// Whether a write was refused because its prefix has reached its quota.

@@ -62,7 +62,8 @@
 //! # Transactions
 //!
 //! [`Client::txn`] changes any keys atomically, [`Client::txn_get`] reads them at one instant, and [`Client::transact`]
-//! runs a closure that does both. See `docs/transactions.md`.
+//! runs a closure that does both. See `docs/transactions.md`. [`Client::snapshot`] reads any number of keys at one
+//! instant.
 //!
 //! # Time to live
 //!
@@ -106,7 +107,7 @@
 //! The client caches values only in a [`Cache`] that you create. It verifies the checksum of every value that it reads.
 //! It refreshes routes and opens writers only on demand. One background task per connection reads replies, one per
 //! unreachable node probes that node, one per [`Cache`] follows its watch, and one per [`Backup`] or [`Lease`] keeps it
-//! alive.
+//! alive. One per [`Snapshot`] closes it.
 
 #![deny(missing_docs)]
 
@@ -135,6 +136,7 @@ mod retry;
 mod routes;
 mod scan;
 mod session;
+mod snapshot;
 mod stats;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -176,6 +178,7 @@ pub use op_id::{OpIdText, ParseOpIdError};
 pub use routes::{ReplicaPolicy, ring_walk};
 pub use scan::{Count, KeyCount, Scan, ScanEntry, ScanPage};
 pub use session::Session;
+pub use snapshot::{OpenSnapshot, Snapshot};
 pub use stats::Stats;
 pub use transact::{Transact, Transaction, TxnScan, TxnValue};
 pub use watch::*;

@@ -53,6 +53,8 @@ pub(crate) enum Selector {
     Replica { turn: usize, kind: ReadKind },
     /// Only this node.
     Node(NodeId),
+    /// The node that keeps the shard for a snapshot. Unlike [`Self::Node`], another node may forward the call.
+    Keeper(NodeId),
 }
 
 impl Selector {
@@ -60,7 +62,7 @@ impl Selector {
     pub(crate) fn balanced_kind(self) -> Option<ReadKind> {
         match self {
             Self::Any { kind, .. } | Self::Replica { kind, .. } => Some(kind),
-            Self::Leader | Self::Node(_) => None,
+            Self::Leader | Self::Node(_) | Self::Keeper(_) => None,
         }
     }
 
@@ -179,7 +181,7 @@ impl RouteCache {
             Some(Target { shard: shard.id, group: group.id, node, addr, is_detour: false, term })
         };
         let votes_only = match selector {
-            Selector::Node(node) => return at(node),
+            Selector::Node(node) | Selector::Keeper(node) => return at(node),
             Selector::Leader => true,
             Selector::Any { .. } | Selector::Replica { .. } => false,
         };

@@ -24,7 +24,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 
 pub use self::count::{Count, KeyCount};
 use self::merge::{Merge, Order};
-use crate::calls::{ScanSlices, SlicesRead};
+use crate::calls::{ScanSlices, SlicesRead, SnapshotRef};
 use crate::client::Client;
 use crate::error::Error;
 use crate::session::Session;
@@ -39,7 +39,7 @@ impl Client {
     /// Lists the keys of a range with their values, by default in ascending order.
     ///
     /// A key that exists throughout the scan appears exactly once. A key that is created or deleted meanwhile appears
-    /// at most once. A scan is not a snapshot, and it fails if a shard is unavailable.
+    /// at most once. To read all keys at one instant, use [`Client::snapshot`]. A scan fails if a shard is unavailable.
     ///
     /// A range whose keys share a `{tag}` is read from one shard, which is much cheaper than merging all of them.
     ///
@@ -133,6 +133,7 @@ pub(crate) struct Source {
     pub(crate) range: KeyRange,
     pub(crate) consistency: Consistency,
     pub(crate) strict: bool,
+    pub(crate) snapshot: Option<Arc<SnapshotRef>>,
     pub(crate) deadline: Option<Duration>,
     /// The number of requests that have succeeded.
     pub(crate) served: Arc<AtomicU64>,
@@ -162,12 +163,19 @@ impl Source {
     fn new(client: &Client, range: KeyRange) -> Self {
         let consistency = client.default_consistency();
         let (client, served) = (client.clone(), Arc::default());
-        Self { client, range, consistency, strict: false, deadline: None, served }
+        Self { client, range, consistency, strict: false, snapshot: None, deadline: None, served }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if self.snapshot.is_some() {
+            SnapshotRef::check(&self.consistency, self.strict)?;
+        }
+        Ok(self.range.check()?)
     }
 
     /// Divides the slices that can hold keys of the range into partitions of at most `max_slices`.
     async fn partitions(&self, max_slices: u32) -> Result<Vec<Partition>, Error> {
-        self.range.check()?;
+        self.check()?;
         if self.range.is_empty() {
             return Ok(Vec::new());
         }
@@ -183,7 +191,8 @@ impl Source {
     /// Under a rate limit, a request can lose to the others of its scan until its deadline. It then starts again.
     async fn read(&self, request: v1::ScanSlicesRequest) -> Result<SlicesRead, Error> {
         let Self { client, consistency, strict, served, .. } = self;
-        let call = ScanSlices { client, consistency, strict: *strict, request };
+        let snapshot = self.snapshot.as_deref();
+        let call = ScanSlices { client, consistency, strict: *strict, snapshot, request };
         loop {
             let before = served.load(Relaxed);
             match client.run(&call, self.deadline).await {
@@ -315,7 +324,12 @@ impl Scan {
         let order = self.order()?;
         let partitions = self.source.partitions(SCAN_SLICES.into()).await?;
         let partitions: Vec<_> = partitions.iter().filter_map(|it| it.clip(&self.slices)).collect();
-        let query = page_token::query_hash(&self.source.range, order, &self.delimiter, &partitions);
+        let mut query =
+            page_token::query_hash(&self.source.range, order, &self.delimiter, &partitions);
+        if let Some(snapshot) = &self.source.snapshot {
+            // A page token must not continue on other data.
+            query ^= crc32fast::hash(&snapshot.token.id());
+        }
         let last = page_token::decode(&self.page_token, query)?;
         let merge = Merge::new(&partitions, &self.source.range, order, last.as_ref());
         Ok(Pager { scan: self, query, merge })

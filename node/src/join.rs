@@ -18,6 +18,7 @@ use annulus_server::backup::Copies;
 use annulus_server::kv::Serving;
 use annulus_server::leases::{self, Leases};
 use annulus_server::quotas::{self, Quotas};
+use annulus_server::snapshots::{MAX_CUTS, Snapshots};
 use annulus_server::transactions::Transactions;
 use annulus_types::{ClusterId, Error, ErrorKind};
 use annulus_wal::{Wal, Writer};
@@ -161,6 +162,9 @@ impl HostStarter {
         }
         self.backups.inherit(&env.tasks, &host).await;
         let forwarder = || Forwarder::boxed(env, &host, &self.view.tables, options.memory.queues);
+        // Every write to sled feeds the undo log of each view.
+        let max_cuts =
+            if options.engine == annulus_engine::EngineKind::Sled { 2 } else { MAX_CUTS };
         // Start serving before any replica opens, so that an elected leader can always serve its group.
         let serving = Arc::new(Serving {
             env: env.clone(),
@@ -172,6 +176,7 @@ impl HostStarter {
             authority: Arc::clone(&self.authority),
             leases: Leases::default(),
             quotas: self.start_quotas(&host),
+            snapshots: Snapshots::new(max_cuts, options.memory.total / 8),
             transactions: Transactions::new(
                 Arc::clone(&self.store.shards),
                 options.memory.queues,
@@ -183,6 +188,9 @@ impl HostStarter {
             "transactions",
             annulus_server::kv::resolve_transactions(Arc::clone(&serving)),
         );
+        let keeper = Arc::clone(&serving);
+        let supervising = async move { keeper.snapshots.supervise(&keeper.host).await };
+        env.tasks.spawn_until_stop("snapshots", supervising);
         env.tasks.spawn_until_stop("leases", leases::run(serving));
         env.tasks.spawn(
             "health",

@@ -69,7 +69,6 @@ impl Servers {
         let Local { env, options, .. } = &*self.view.local;
         let serving = &self.view.serving;
         let memory = &options.memory;
-        let kv = KvService::new(Arc::clone(serving), env.blocking, memory.replies, self.observer);
         let watch =
             WatchService::new(Arc::clone(serving), env.blocking, memory.watches, &registry)?;
         env.tasks.spawn_until_stop("history trimmer", watch.clone().trim_history());
@@ -86,6 +85,13 @@ impl Servers {
             dial,
             move || recorder.record_backup(),
             move |report| log_report.record(report),
+        );
+        let kv = KvService::new(
+            Arc::clone(serving),
+            env.blocking,
+            memory.replies,
+            self.observer,
+            backup.clone(),
         );
         let backup = BackupServer::new(backup).accept_compressed(Gzip);
         let peers = PeerServer::new(self.peer)

@@ -71,6 +71,8 @@ macro_rules! for_each_call {
                 { Control, Leader, 4, token }
             expire(ExpireRequest) -> WriteReply, Expire -> Written
                 { Mutation, Leader, 4, key }
+            open_snapshot(OpenSnapshotRequest) -> OpenSnapshotReply, OpenSnapshot -> SnapshotOpened
+                { Read, Leader, 1, ttl_ms }
             ;
             multi_get(MultiGetRequest) -> MultiGetReply
                 { Read, Consistency, 1, keys }
@@ -80,6 +82,8 @@ macro_rules! for_each_call {
                 { Read, Consistency, 1, range }
             delete_range(DeleteRangeRequest) -> DeleteRangeReply
                 { Mutation, Leader, 3, range }
+            close_snapshot(CloseSnapshotRequest) -> CloseSnapshotReply
+                { Read, Consistency, 1, snapshot }
         }
     };
 }
@@ -212,6 +216,9 @@ impl KeyField for Vec<v1::TxnGuard> {
 }
 
 impl KeyField for Option<v1::KeyRange> {}
+
+/// The TTL of a snapshot, which is opened at token 0.
+impl KeyField for u64 {}
 
 impl KeyField for u32 {
     fn token(&self) -> Token {
@@ -362,6 +369,7 @@ impl Answer {
                 [] => None,
             },
             Self::TxnStepped(reply) => reply.receipt.as_ref(),
+            Self::SnapshotOpened(reply) => reply.receipt.as_ref(),
             Self::Error(_) => None,
         }
     }
@@ -389,6 +397,7 @@ impl Answer {
                 [] => None,
             },
             Self::TxnStepped(reply) => reply.receipt.as_mut(),
+            Self::SnapshotOpened(reply) => reply.receipt.as_mut(),
             Self::Error(_) => None,
         }
     }

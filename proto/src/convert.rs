@@ -14,6 +14,7 @@ mod op;
 mod range;
 mod receipt;
 mod routes;
+mod snapshot;
 mod trace;
 // Names from earlier releases.
 #[doc(hidden)]
@@ -39,6 +40,8 @@ pub use op::AnyOpId;
 pub use op::{IncrResult, OpId, OpState, incr_result_of, number_of, op_of, op_state_of, writer_of};
 pub use range::range_of;
 pub use receipt::{mode_of, role_of, served_by_of};
+#[doc(hidden)]
+pub use snapshot::{SnapshotId, SnapshotToken};
 #[doc(hidden)]
 pub use trace::TraceContext;
 
@@ -110,11 +113,28 @@ pub struct Header {
     pub on_behalf_of: String,
     /// With `on_behalf_of`: whether the operation id belongs to a writer of the forwarding node.
     pub node_writer: bool,
+    /// The snapshot that a read uses. Its consistency is then `Any`.
+    pub snapshot: Option<SnapshotToken>,
+}
+
+impl Header {
+    /// Fails if the header has a snapshot, for a call that would otherwise use live data.
+    #[doc(hidden)]
+    pub fn refuse_snapshot(&self) -> Result<(), Error> {
+        if self.snapshot.is_some() {
+            return Err(Error::bad_request(
+                SNAPSHOT_FIELD,
+                "is only allowed on Get, Scan and Count",
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl From<&Header> for v1::RequestHeader {
     fn from(header: &Header) -> Self {
         let (consistency, bound_us) = match &header.consistency {
+            _ if header.snapshot.is_some() => (v1::Consistency::Snapshot, 0),
             Consistency::Linearizable => (v1::Consistency::Linearizable, 0),
             Consistency::Session => (v1::Consistency::Session, 0),
             Consistency::Bounded(limit) => {
@@ -138,6 +158,7 @@ impl From<&Header> for v1::RequestHeader {
             traceparent: header.trace.map(|trace| trace.to_string()).unwrap_or_default(),
             on_behalf_of: header.on_behalf_of.clone(),
             node_writer: header.node_writer,
+            snapshot: header.snapshot.as_ref().map_or("", SnapshotToken::as_str).to_owned(),
         }
     }
 }
@@ -150,6 +171,7 @@ impl From<&Header> for v1::RequestHeader {
 pub fn header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
     let header = shared_header_of(wire)?;
     op_for(Effect::Read, &header, wire.and_then(|wire| wire.op.as_ref()))?;
+    header.refuse_snapshot()?;
     Ok(header)
 }
 
@@ -161,6 +183,7 @@ pub fn mutation_of(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<O
     let header = shared_header_of(wire)?;
     let op = wire.and_then(|wire| wire.op.as_ref());
     op_for(Effect::Mutation, &header, op)?;
+    header.refuse_snapshot()?;
     Ok((header, op.map(op_of).transpose()?))
 }
 
@@ -191,6 +214,8 @@ pub fn op_for(
 }
 
 const TOKEN_FIELD: &str = "session_token";
+/// In the error of a read, the field `snapshot` alone means that the snapshot has ended.
+const SNAPSHOT_FIELD: &str = "header.snapshot";
 
 /// Validates the header fields that pipelined calls share, which is all but the operation id.
 ///
@@ -228,7 +253,23 @@ pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Erro
         fence: wire.fence.as_ref().map(fence_of).transpose()?,
         on_behalf_of: wire.on_behalf_of.clone(),
         node_writer: wire.node_writer,
+        snapshot: snapshot_of(wire)?,
     })
+}
+
+fn snapshot_of(wire: &v1::RequestHeader) -> Result<Option<SnapshotToken>, Error> {
+    let wants_snapshot = wire.consistency == i32::from(v1::Consistency::Snapshot);
+    if wants_snapshot == wire.snapshot.is_empty() {
+        let message = "must be set if the consistency is `snapshot`, and only then";
+        return Err(Error::bad_request(SNAPSHOT_FIELD, message));
+    }
+    if !wants_snapshot {
+        return Ok(None);
+    }
+    if wire.strict {
+        return Err(Error::bad_request("strict", "cannot be combined with a snapshot"));
+    }
+    SnapshotToken::parse(SNAPSHOT_FIELD, &wire.snapshot).map(Some)
 }
 
 fn fence_of(wire: &v1::Fence) -> Result<Fence, ConvertError> {
@@ -251,7 +292,7 @@ fn consistency_of(wire: i32, bound_us: u64) -> Result<Consistency, ConvertError>
             Err(ConvertError { field: "bound_us", problem })
         }
         Ok(v1::Consistency::Bounded) => Ok(Consistency::Bounded(Duration::from_micros(bound_us))),
-        Ok(v1::Consistency::Any) => Ok(Consistency::Any),
+        Ok(v1::Consistency::Any | v1::Consistency::Snapshot) => Ok(Consistency::Any),
         Err(_) => Err(ConvertError::unknown_value("consistency", wire)),
     }
 }

@@ -4,6 +4,7 @@
 //! - `copies` is one node's part: its holds, and the files that it keeps until they are released or abandoned.
 //! - `pages` turns the rows of those files into replies.
 //! - `peers` reaches the other nodes.
+//! - `snapshots` queues and paces the cuts for clients' snapshots.
 //!
 //! Every request names the node that it is for, and any other node relays it. One reachable node is therefore enough.
 //! The manager takes no part. The first node checks the caller's rights, and relays with its own.
@@ -12,6 +13,7 @@ mod coordinator;
 mod copies;
 mod pages;
 mod peers;
+mod snapshots;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +55,7 @@ pub struct BackupService {
     serving: Arc<ServingCell>,
     copies: Arc<Copies>,
     peers: Arc<Peers>,
+    snapshots: Arc<snapshots::Queue>,
     on_stored: Arc<dyn Fn() + Send + Sync>,
     on_log_report: Arc<dyn Fn(v1::BackupLogReport) + Send + Sync>,
 }
@@ -72,6 +75,7 @@ impl BackupService {
             serving,
             copies,
             peers: Arc::new(Peers::new(dial)),
+            snapshots: Arc::new(snapshots::Queue::new()),
             on_stored: Arc::new(on_stored),
             on_log_report: Arc::new(on_log_report),
         }
@@ -321,7 +325,7 @@ impl Backup for BackupService {
     ) -> Result<Response<v1::ControlBackupReply>, Status> {
         let deadline = deadline(&request);
         let caller = authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
-        // Only a coordinator may pause writes or transactions.
+        // Only a coordinator may pause writes or transactions, and only a node may name a snapshot's owner.
         if caller.is_enforced()
             && matches!(
                 request.get_ref().action(),
@@ -330,6 +334,10 @@ impl Backup for BackupService {
                     | BackupAction::Cut
                     | BackupAction::HoldMark
                     | BackupAction::Mark
+                    | BackupAction::PrepareSnapshot
+                    | BackupAction::HoldSnapshot
+                    | BackupAction::CutSnapshot
+                    | BackupAction::CloseSnapshot
             )
         {
             caller.check("backup", Requirement::Node).map_err(|error| status_of(&error))?;

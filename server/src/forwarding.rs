@@ -3,7 +3,8 @@
 //! The Annulus client sends its routing table version in the header and follows redirects. A client built from stock
 //! gRPC stubs has no table, so any node serves it: locally if possible, otherwise through the right node. That node
 //! admits the call like any other, with the rights of the user in `on_behalf_of`, and never forwards it again. Scans,
-//! counts and range deletes are authorized only here, and then run with the node's own rights.
+//! counts and range deletes are authorized only here, and then run with the node's own rights, unless they read a
+//! snapshot.
 //!
 //! The services reach other nodes through [`Forward`], which the node implements with the client library.
 //!

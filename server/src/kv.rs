@@ -4,6 +4,7 @@
 //! 2. An overloaded node may refuse it (`overload`). `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
 //! 3. `execute` runs it: `write` proposes it to its group, `multi` and `read` read its keys, or `scan` its range.
 //!    `lease` answers keep-alives, and checks the lease of a write first. `transactions` spans several shards.
+//!    `snapshot` opens and reads snapshots.
 //! 4. If another node must execute it and the caller cannot route, `unary` forwards it.
 //!
 //! # Invariants
@@ -34,6 +35,7 @@ mod read;
 mod readers;
 mod scan;
 mod slow;
+mod snapshot;
 mod trace;
 mod transactions;
 mod unary;
@@ -57,6 +59,7 @@ use self::trace::TraceParent;
 pub use self::trace::export_traces;
 pub use self::transactions::resolve_transactions;
 pub use self::unary::SingleAttempt;
+use crate::BackupService;
 pub use crate::forwarding::{CountValues, Forward, Updates};
 use crate::intake::Messages;
 pub use crate::serving::{Serving, ServingCell};
@@ -71,6 +74,8 @@ pub struct KvService {
     /// For scans within a tag, which must not queue behind the many calls of a listing without one.
     tag_scanners: Arc<Readers>,
     observer: Arc<Observer>,
+    /// Takes the cuts for snapshots.
+    cuts: BackupService,
 }
 
 impl KvService {
@@ -82,11 +87,12 @@ impl KvService {
         blocking: Blocking,
         reply_bytes: usize,
         observer: Arc<Observer>,
+        cuts: BackupService,
     ) -> Self {
         let readers = Arc::new(Readers::new(blocking, reply_bytes));
         let scanners = Arc::new(Readers::for_scans(blocking));
         let tag_scanners = Arc::new(Readers::for_scans(blocking));
-        Self { serving, readers, scanners, tag_scanners, observer }
+        Self { serving, readers, scanners, tag_scanners, observer, cuts }
     }
 
     async fn unary<R: Pipelined>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
@@ -138,6 +144,13 @@ impl Kv for KvService {
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<v1::DeleteRangeReply>, Status> {
         self.serve_delete_range(request).await
+    }
+
+    async fn close_snapshot(
+        &self,
+        request: Request<v1::CloseSnapshotRequest>,
+    ) -> Result<Response<v1::CloseSnapshotReply>, Status> {
+        self.serve_close_snapshot(request).await
     }
 
     async fn pipeline(

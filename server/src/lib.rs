@@ -11,6 +11,7 @@
 //! - [`lease_table`] is the replicated state of leases, and [`leases`] times them on the leader.
 //! - [`intents`] is the replicated state of transactions, and [`transactions`] that of their coordinators.
 //! - [`quotas`] enforces the limits of prefixes, and evicts from caches.
+//! - [`snapshots`] keeps the views that clients' snapshots read.
 //!
 //! Invariant (H7): routes are only hints. The node's own groups decide whether it serves a request.
 
@@ -28,6 +29,7 @@ pub mod quotas;
 pub mod request_ids;
 pub mod routes;
 pub mod shards;
+pub mod snapshots;
 pub mod stored;
 pub mod tables;
 pub mod transactions;

@@ -42,6 +42,7 @@ pub(crate) mod list_leases;
 mod meter;
 pub(crate) mod multi_get;
 mod op_status;
+mod open_snapshot;
 mod open_writer;
 mod owned;
 mod part;
@@ -379,6 +380,9 @@ pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Ans
 pub(crate) enum Work {
     Read(Bytes),
     Scan(Box<Scan>),
+    OpenSnapshot {
+        ttl_ms: u64,
+    },
     /// Reports the state of a lease, after restarting its TTL if `renew` is set. The id may be of another cluster.
     Lease {
         lease: LeaseId,
@@ -399,6 +403,8 @@ pub(crate) enum Scan {
     Leases(list_leases::LeaseLookup),
     /// The keys of a `TxnGet`.
     Atomic(Vec<Bytes>),
+    /// The key of a get from the header's snapshot.
+    SnapshotKey(Bytes),
 }
 
 impl Work {

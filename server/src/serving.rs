@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use annulus_auth::Authority;
-use annulus_proto::convert::Header;
+use annulus_proto::convert::{Header, SnapshotToken};
 use annulus_raft::{Group, Host};
 use annulus_runtime::Env;
 use annulus_types::error::NO_QUORUM_CAUSE;
@@ -14,6 +14,7 @@ use crate::forwarding::Forward;
 use crate::leases::Leases;
 use crate::quotas::Quotas;
 use crate::shards::{Shard, Shards};
+use crate::snapshots::Snapshots;
 use crate::tables::Tables;
 use crate::transactions::Transactions;
 
@@ -34,6 +35,7 @@ pub struct Serving {
     pub leases: Leases,
     pub transactions: Transactions,
     pub quotas: Arc<Quotas>,
+    pub snapshots: Snapshots,
 }
 
 /// Holds the serving state, and is empty until the node belongs to a cluster and has started its Raft host.
@@ -78,12 +80,17 @@ impl ServingCell {
     /// Returns the serving state after checking the request's cluster id.
     ///
     /// # Errors
-    /// `NotReady` until the node serves. `WrongCluster` if the header or its session token names another cluster.
+    /// `NotReady` until the node serves. `WrongCluster` if the header or one of its tokens names another cluster.
     pub fn get(&self, header: &Header) -> Result<&Arc<Serving>, Error> {
         let serving = self.serving.get().ok_or_else(|| self.not_ready())?;
         let actual = serving.cluster();
         let session = header.session.as_ref().map(SessionToken::cluster);
-        if [header.cluster, session].into_iter().flatten().any(|expected| expected != actual) {
+        let snapshot = header.snapshot.as_ref().map(SnapshotToken::cluster);
+        if [header.cluster, session, snapshot]
+            .into_iter()
+            .flatten()
+            .any(|expected| expected != actual)
+        {
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
         }
         Ok(serving)

@@ -25,6 +25,7 @@
 
 mod agenda;
 mod apply;
+mod cut;
 pub mod damage;
 mod dedup;
 mod gc;
@@ -61,6 +62,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use self::agenda::Agenda;
+pub(crate) use self::cut::CutShard;
 use self::gc::PendingDeletions;
 use self::head_cache::HeadCache;
 use self::key_cache::KeyCache;

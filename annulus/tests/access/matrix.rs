@@ -42,6 +42,9 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
         | ("Admin", "GetAuth" | "ChangeAuth" | "ExportManager" | "ChangeQuota") => {
             &[Boss, Admin, Node]
         }
+        ("Kv", "OpenSnapshot" | "CloseSnapshot") => {
+            &[Reader, Editor, Other, Auditor, Boss, Admin, Node]
+        }
         ("Kv", "TxnStep") => &[Node],
         ("Backup", "Take" | "Read" | "Control" | "Mark") => &[Auditor, Boss, Admin, Node],
         ("Routes", "Get") | ("ServerReflection", "ServerReflectionInfo") => USERS,
@@ -108,6 +111,7 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
             let commands = vec![v1::WatchCommand { part: 1, command }];
             return v1::WatchShardsRequest { commands, share_updates: false }.encode_to_vec();
         }
+        ("Kv", "OpenSnapshot") => request!(OpenSnapshotRequest { ttl_ms: u64::MAX }),
         ("Backup", "Take") => request!(TakeBackupRequest { hold_ms: u32::MAX }),
         ("Backup", "Mark") => request!(MarkRequest { hold_ms: u32::MAX }),
         ("Admin", "AdoptNodes") => request!(AdoptNodesRequest { dry_run: true }),

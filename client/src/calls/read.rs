@@ -1,15 +1,16 @@
 //! Single-key reads.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_proto::convert::{ConvertError, Header};
+use annulus_proto::convert::{ConvertError, Header, SnapshotToken};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Consistency, Error, NodeId, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, expires_in, receipt, unexpected_answer};
+use super::{Call, SnapshotRef, check_key, expires_in, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::routes::{ReadKind, Selector};
 use crate::session::Session;
@@ -18,7 +19,15 @@ impl Client {
     /// Reads a key. If the key does not exist, [`Found::value`] is `None`.
     pub fn get(&self, key: impl Into<Bytes>) -> Get {
         let (key, consistency) = (key.into(), self.default_consistency());
-        Get { client: self.clone(), deadline: None, key, consistency, strict: false, node: None }
+        Get {
+            client: self.clone(),
+            deadline: None,
+            key,
+            consistency,
+            strict: false,
+            node: None,
+            snapshot: None,
+        }
     }
 }
 
@@ -77,6 +86,7 @@ pub struct Get {
     consistency: Consistency,
     strict: bool,
     node: Option<NodeId>,
+    pub(crate) snapshot: Option<Arc<SnapshotRef>>,
 }
 
 awaitable!(Get => Found);
@@ -121,7 +131,17 @@ impl Call for Get {
     type Output = Found;
 
     fn check(&self) -> Result<(), Error> {
+        if self.snapshot.is_some() {
+            SnapshotRef::check(&self.consistency, self.strict)?;
+            if self.node.is_some() {
+                return Err(Error::bad_request("node", "cannot be set for a snapshot"));
+            }
+        }
         check_key(&self.key)
+    }
+
+    fn snapshot(&self) -> Option<&SnapshotToken> {
+        self.snapshot.as_ref().map(|snapshot| &snapshot.token)
     }
 
     fn selector(&self, turn: usize) -> Selector {
@@ -131,6 +151,7 @@ impl Call for Get {
     fn header(&self, header: Header) -> Header {
         let session = self.client.session_for(&self.consistency);
         let consistency = self.consistency.clone();
+        let header = SnapshotRef::extend(self.snapshot.as_deref(), header);
         Header { consistency, session, strict: self.strict, ..header }
     }
 

@@ -1,13 +1,13 @@
 //! One request of a scan or count: a key range from a few micro-slices of one shard.
 
-use annulus_proto::convert::{ConvertError, Header, range_of};
+use annulus_proto::convert::{ConvertError, Header, SnapshotToken, range_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Consistency, KeyRange, Receipt};
 
 use super::read::selector_for;
-use super::{Call, receipt, unexpected_answer};
+use super::{Call, SnapshotRef, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::routes::Selector;
 
@@ -15,6 +15,7 @@ pub(crate) struct ScanSlices<'a> {
     pub(crate) client: &'a Client,
     pub(crate) consistency: &'a Consistency,
     pub(crate) strict: bool,
+    pub(crate) snapshot: Option<&'a SnapshotRef>,
     pub(crate) request: v1::ScanSlicesRequest,
 }
 
@@ -37,7 +38,12 @@ impl Call for ScanSlices<'_> {
         selector_for(self.consistency, turn).for_scan()
     }
 
+    fn snapshot(&self) -> Option<&SnapshotToken> {
+        self.snapshot.map(|snapshot| &snapshot.token)
+    }
+
     fn header(&self, header: Header) -> Header {
+        let header = SnapshotRef::extend(self.snapshot, header);
         let session = self.client.session_for(self.consistency);
         Header { consistency: self.consistency.clone(), session, strict: self.strict, ..header }
     }

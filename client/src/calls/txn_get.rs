@@ -50,7 +50,9 @@ impl Call for TxnGet {
 
     fn check(&self) -> Result<(), Error> {
         if !(1..=TXN_KEYS).contains(&self.keys.len()) {
-            let message = format!("must have 1 to {TXN_KEYS} keys, got {}", self.keys.len());
+            let remedy = if self.keys.is_empty() { "" } else { "; use a snapshot for more" };
+            let message =
+                format!("must have 1 to {TXN_KEYS} keys, got {}{remedy}", self.keys.len());
             return Err(Error::bad_request("keys", message));
         }
         self.keys.iter().try_for_each(|key| check_key(key))

@@ -99,7 +99,10 @@ impl Inner {
                 Ok(target) => {
                     let Some(mut limit) = state.limit(call.access) else { break };
                     let attempts = state.retry.attempts() + 1;
-                    if call.may_be_slow() {
+                    if matches!(call.message, v1::pipeline_call::Call::OpenSnapshot(_)) {
+                        // The call waits in the node's queue, and a retry would lose its place.
+                        limit = Limits::new(limit.total, limit.total);
+                    } else if call.may_be_slow() {
                         let work = limit.work.saturating_mul(attempts.saturating_pow(2));
                         let usable = state.budget.map_or(work, |it| it.usable(limit.total));
                         limit = Limits::new(work.min(usable), limit.total);
@@ -284,7 +287,7 @@ impl Inner {
         let target = self.target(token, selector, last);
         target.ok_or_else(|| {
             Failure::Reported(match selector {
-                Selector::Node(node) => {
+                Selector::Node(node) | Selector::Keeper(node) => {
                     Error::bad_request("node", format!("node {node} is not in the routing table"))
                 }
                 Selector::Leader | Selector::Any { .. } | Selector::Replica { .. } => {

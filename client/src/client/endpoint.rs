@@ -1,15 +1,15 @@
 //! The retry loop for the scans, counts and watches of a [forwarding](super::Builder::forwarding) client.
-//! It also has the request for a single endpoint's own status.
+//! It also has the requests that any one endpoint answers: for its own status, and to close a snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_proto::convert::Header;
+use annulus_proto::convert::{Header, SnapshotToken};
 use annulus_proto::v1;
 use annulus_types::{Error, ErrorKind, limits};
 
-use super::Client;
-use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture};
+use super::{Client, hedge};
+use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::explain::{Observation, wire_header};
 use crate::retry::{Access, Failure, Retry, Step};
 
@@ -20,6 +20,24 @@ impl Client {
             Err(Failure::Reported(error)) if error.retry_after_ms > 0 => self.status(true).await,
             result => Ok(result.map_err(Failure::into_error)?),
         }
+    }
+
+    /// Asks the first endpoint that responds to close a snapshot on all of its nodes.
+    pub(crate) async fn close_snapshot(&self, token: &SnapshotToken) -> Result<(), crate::Error> {
+        let inner = &*self.inner;
+        let deadline = Deadline::after(&inner.env.clock, inner.deadline);
+        let header = Some(v1::RequestHeader::from(&inner.header()));
+        let request = v1::CloseSnapshotRequest { header, snapshot: token.as_str().to_owned() };
+        let send = |channel, limits| -> ReplyFuture<v1::CloseSnapshotReply> {
+            let request = timed(request.clone(), limits);
+            Box::pin(async move { crate::wire::kv(channel).close_snapshot(request).await })
+        };
+        let endpoints = inner.cache.lock().endpoints_from_last_source();
+        let closed = hedge::first_reply(&endpoints, |addr| {
+            let limits = deadline.limits(inner.deadline).patient();
+            inner.channels.call(Destination::unchecked(addr), 0, limits, send)
+        });
+        Ok(closed.await.map(drop).map_err(Failure::into_error)?)
     }
 
     /// Whether the client was built with [`forwarding`](crate::Builder::forwarding). Not part of the stable API.

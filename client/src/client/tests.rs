@@ -15,6 +15,7 @@ mod fake_pipeline;
 mod fallback;
 mod overload;
 mod paused;
+mod put_many;
 mod reads;
 mod shard;
 mod slow;

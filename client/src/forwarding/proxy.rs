@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::multi::Items;
-use annulus_proto::convert::{ConvertError, Header, op_for, shared_header_of};
+use annulus_proto::convert::{ConvertError, Header, SnapshotToken, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
@@ -58,6 +58,7 @@ impl Client {
         count: CountValues<'_>,
     ) -> Result<Items, crate::Error> {
         let header = shared_header_of(request.header.as_ref())?;
+        header.refuse_snapshot()?;
         let mut call = self.multi_get(request.keys).consistency(header.consistency.clone());
         call.forwarded = Some(Box::new(header));
         let room = request.max_reply_bytes as usize;
@@ -84,6 +85,10 @@ impl Call for Forwarded {
 
     fn header(&self, own: Header) -> Header {
         Header { cluster: own.cluster, table_version: own.table_version, ..self.header.clone() }
+    }
+
+    fn snapshot(&self) -> Option<&SnapshotToken> {
+        self.header.snapshot.as_ref()
     }
 
     fn op(&self) -> Option<v1::OpId> {

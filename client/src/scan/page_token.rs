@@ -57,7 +57,7 @@ pub(super) fn decode(token: &Bytes, query: u32) -> Result<Option<v1::ScanEntry>,
             return Ok(Some(last));
         }
     }
-    let message = "is incomplete or belongs to another scan; keep the range, order and delimiter of the first page";
+    let message = "is incomplete or belongs to another scan; keep the range, order, delimiter and snapshot of the first page";
     Err(Error::bad_request("page_token", message))
 }
 

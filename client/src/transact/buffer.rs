@@ -246,9 +246,10 @@ fn check_size(field: &str, count: usize, bytes: usize, max_bytes: usize) -> Resu
     if count <= TXN_KEYS && bytes <= max_bytes {
         return Ok(());
     }
+    let other_remedy = if field == "reads" { ", or use a snapshot if it only reads" } else { "" };
     let message = format!(
         "a transaction may have at most {TXN_KEYS} {field} of {max_bytes} bytes in total, but reached {count} of \
-         {bytes} bytes; split it into smaller ones"
+         {bytes} bytes; split it into smaller ones{other_remedy}"
     );
     Err(Error::bad_request(field, message))
 }

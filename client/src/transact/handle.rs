@@ -173,7 +173,13 @@ impl Transaction {
             ..Default::default()
         };
         let (client, consistency) = (&self.0.client, Consistency::Linearizable);
-        let call = ScanSlices { client, consistency: &consistency, strict: false, request };
+        let call = ScanSlices {
+            client,
+            consistency: &consistency,
+            strict: false,
+            snapshot: None,
+            request,
+        };
         let read = client.run(&call, Some(self.time_left()?)).await?;
         let entries = read.entries.into_iter().map(|entry| {
             let ScanEntry { key, value, version, expires_in, .. } = entry.into();

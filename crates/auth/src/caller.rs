@@ -158,11 +158,11 @@ impl Caller {
         self.enforce(call, |rights| rights.allows_range(access, range), needs)
     }
 
-    /// Records that a call was refused because another user owns its writer or lease.
+    /// Records that a call was refused because another user owns its writer, lease or snapshot.
     #[must_use]
     pub fn refuse_ownership(&self, call: &str) -> Error {
         self.refuse(Refusal::Forbidden, call, || {
-            "needs ownership of the writer or lease".to_owned()
+            "needs ownership of the writer, lease or snapshot".to_owned()
         })
     }
 

@@ -9,6 +9,8 @@ pub enum Requirement {
     User,
     /// A user with any role. The handler must also check the request's keys.
     Keys,
+    /// Read access to at least one prefix.
+    AnyRead,
     /// Write access to at least one prefix.
     AnyWrite,
     /// Read access to all keys.
@@ -32,6 +34,7 @@ impl Requirement {
         match self {
             Self::Public => "nothing",
             Self::User | Self::Keys => "a role",
+            Self::AnyRead => "read access to a prefix",
             Self::AnyWrite => "write access to a prefix",
             Self::ReadAll => "read access to all keys",
             Self::WriteAll => "write access to all keys",
@@ -82,6 +85,7 @@ fn kv(method: &str) -> Option<Requirement> {
         "Put" | "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices" | "Delete" | "Cas"
         | "Incr" | "IncrWithTtl" | "Append" | "Batch" | "DeleteRange" | "Purge" | "Pipeline"
         | "GetKeyLease" | "Txn" | "TxnGet" | "Expire" => Requirement::Keys,
+        "OpenSnapshot" | "CloseSnapshot" => Requirement::AnyRead,
         "TxnStep" => Requirement::Node,
         "OpenWriter" | "CloseWriter" | "OpStatus" | "GrantLease" | "KeepAlive" | "InspectLease"
         | "RevokeLease" | "ListLeases" => Requirement::AnyWrite,

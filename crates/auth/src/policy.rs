@@ -132,6 +132,9 @@ impl Rights {
         match requirement {
             Requirement::Public => true,
             Requirement::User | Requirement::Keys => self.level >= Level::Custom,
+            Requirement::AnyRead => {
+                self.is_admin() || self.read.0.iter().any(|prefixes| !prefixes.0.is_empty())
+            }
             Requirement::AnyWrite => {
                 self.is_admin() || self.write.0.iter().any(|prefixes| !prefixes.0.is_empty())
             }

@@ -3,7 +3,8 @@
 //! A coordinator asks every leader for a [`Hold`], which keeps new operations in the group's queue. Once all leaders
 //! have confirmed, there is an instant *T* at which all groups are held, and the coordinator calls [`Hold::cut`] on
 //! each. The cut is a linearizable read of the whole group: it writes nothing to the log. A *mark* is a cut that keeps
-//! only the first row of each file, so it opens no view and needs neither a permit nor disk space.
+//! only the first row of each file, so it opens no view and needs neither a permit nor disk space. The cut of a client's
+//! snapshot (R7) is a mark that also returns a view of each file's data, which its caller keeps and bounds.
 //!
 //! The files of an incremental backup are *thinned*: they lack the values up to a revision that the caller gives for
 //! each. Their size is unknown before the export, which therefore stops before it reaches the disk reserve (N4).
@@ -29,13 +30,15 @@ mod files;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_engine::Row;
+use annulus_engine::{Row, View};
 use annulus_runtime::blocking::in_place;
-use annulus_types::{Error, ErrorKind, GroupId};
+use annulus_types::{Error, ErrorKind, GroupId, ReplicaId};
 use annulus_wal::Vote;
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -110,7 +113,9 @@ impl Cuts {
         let hold = |&id: &GroupId| {
             let group = self.registry.group(id).ok_or_else(|| leader_changed(id))?;
             let vote = group.replica.lease.view().leading.ok_or_else(|| leader_changed(id))?;
-            let busy = || Error::not_ready(format!("another backup or mark is holding group {id}"));
+            let busy = || {
+                Error::not_ready(format!("another backup, mark or snapshot is holding group {id}"))
+            };
             let guard = group.batcher.hold(limit).ok_or_else(busy)?;
             Ok(HeldGroup { group, vote, guard })
         };
@@ -174,6 +179,48 @@ impl HeldGroups {
         };
         let (starts, pause) = self.capture(read).await?;
         Ok((starts.concat(), pause))
+    }
+
+    /// Waits until the entries in flight are applied. No key of these groups then changes until the hold ends.
+    ///
+    /// # Errors
+    /// See [`Hold::cut`].
+    pub async fn settle(&self) -> Result<(), Error> {
+        for HeldGroup { group, guard, .. } in &self.0 {
+            if !group.weaken.is(Weaken::HoldWithEntryInFlight) {
+                let idle = tokio::time::timeout(guard.left(), group.batcher.idle()).await;
+                idle.map_err(|_| lapsed(group.id()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::mark`], but also opens a view of each file's data. Dropping a view may touch the disk.
+    ///
+    /// # Errors
+    /// See [`Hold::cut`].
+    pub async fn views(self) -> Result<(Vec<FileView>, Duration), Error> {
+        let read = |group: &Group, machine: &StateMachine| {
+            let group_time_ms = machine.state.group_time_ms.max(group.estimated_time_ms());
+            let term = machine.state.applied.as_ref().map(entry_id).unwrap_or_default().term;
+            let mut first_rows: BTreeMap<_, _> = machine.machine.first_rows().into_iter().collect();
+            let mut views = Vec::new();
+            for mut file in machine.machine.files() {
+                let (Some(first_row), Some(range)) =
+                    (first_rows.remove(&file.id), file.ranges.pop())
+                else {
+                    continue;
+                };
+                let view = machine.engine.view(range.clone());
+                let view = view.map_err(|error| Error::not_ready(error.to_string()))?;
+                let start = FileStart { file: file.id, first_row, group_time_ms };
+                views.push(FileView { start, range, view, replica: group.replica(), term });
+            }
+            Ok(views)
+        };
+        let read = move |group: &Group, machine: &StateMachine| in_place(|| read(group, machine));
+        let (views, pause) = self.capture(read).await?;
+        Ok((views.into_iter().flatten().collect(), pause))
     }
 
     /// Returns what `read` finds in the state of each group, and the longest pause.
@@ -264,6 +311,16 @@ pub struct FileStart {
     pub first_row: Row,
     /// The group's replicated clock at the cut.
     pub group_time_ms: u64,
+}
+
+/// The data of one snapshot file at the instant of a cut.
+#[derive(Debug)]
+pub struct FileView {
+    pub start: FileStart,
+    pub range: Range<Bytes>,
+    pub view: Arc<dyn View>,
+    pub replica: ReplicaId,
+    pub term: u64,
 }
 
 impl Cut {

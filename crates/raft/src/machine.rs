@@ -48,7 +48,7 @@ pub enum HintLookup {
 pub struct FileSpec {
     /// Identifies the file within its group, for example by shard id.
     pub id: u64,
-    /// The engine key ranges of the file, in file order.
+    /// The engine key ranges of the file, in file order. The last one has the data that clients read (R7).
     pub ranges: Vec<Range<Bytes>>,
 }
 

@@ -67,6 +67,8 @@ pub(crate) enum Weaken {
     CutWithoutGrant,
     /// R6: capture a group under another leadership than the one that was held.
     CutUnderAnyLeader,
+    /// R7: confirm the hold of a snapshot while an entry is in flight.
+    HoldWithEntryInFlight,
     /// S1: apply a split without validating it.
     SplitUnchecked,
     /// S2, M7: create a child's log before its base state is durable.

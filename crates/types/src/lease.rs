@@ -10,6 +10,8 @@ use crate::{ClusterId, Error, Revision, Token};
 
 /// The message of the error for a write under a lease that has ended.
 const LEASE_ENDED: &str = "has expired or was revoked";
+/// The start of the message for a read from a snapshot that has ended.
+const SNAPSHOT_ENDED: &str = "has ended, because ";
 
 /// Identifies a lease. Ids are never reused. The text form is `CLUSTER-TOKEN-REVISION`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -97,6 +99,13 @@ impl Error {
     pub fn lease_ended() -> Self {
         Self::bad_request("lease", LEASE_ENDED)
     }
+
+    /// Creates the error for a read from a snapshot that has ended.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn snapshot_ended(reason: &str) -> Self {
+        Self::bad_request("snapshot", format!("{SNAPSHOT_ENDED}{reason}; open a new snapshot"))
+    }
 }
 
 impl crate::ErrorKind {
@@ -104,6 +113,12 @@ impl crate::ErrorKind {
     #[must_use]
     pub fn is_lease_ended(&self) -> bool {
         matches!(self, Self::BadRequest { field, message } if field == "lease" && message == LEASE_ENDED)
+    }
+
+    /// Whether a read failed because its snapshot has expired, was closed or was lost.
+    #[must_use]
+    pub fn is_snapshot_ended(&self) -> bool {
+        matches!(self, Self::BadRequest { field, message } if field == "snapshot" && message.starts_with(SNAPSHOT_ENDED))
     }
 
     /// Whether a write was refused because its prefix has reached its quota.

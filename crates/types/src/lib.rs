@@ -26,7 +26,7 @@ pub use ids::{
     ClusterId, Epoch, GroupId, NamespaceId, NodeId, ReplicaId, Revision, ShardId, TableVersion,
 };
 pub use lease::{Fence, LeaseId, Owner};
-pub use overload::{COMPACTION, Limit, REQUEST_IDS, REQUEST_MEMORY};
+pub use overload::{COMPACTION, Limit, REQUEST_IDS, REQUEST_MEMORY, SNAPSHOTS};
 pub use range::KeyRange;
 pub use receipt::{Consistency, Mode, Receipt, Role, ServedBy};
 pub use routes::{GroupRoute, MemberRole, MemberRoute, NodeInfo, RoutingTable, ShardRoute};

@@ -74,6 +74,9 @@ pub const SCAN_REPLY_BYTES: usize = KEY_BYTES + VALUE_BYTES + SCAN_ENTRY_OVERHEA
 /// a write before it retries.
 pub const DEFAULT_HOLD_MS: u32 = 250;
 pub const MAX_HOLD_MS: u32 = 1_000;
+/// How long a snapshot can be read, by default and at most.
+pub const DEFAULT_SNAPSHOT_TTL_MS: u64 = 30_000;
+pub const MAX_SNAPSHOT_TTL_MS: u64 = 300_000;
 /// The range of a lease's TTL.
 pub const MIN_LEASE_TTL_MS: u64 = 1_000;
 pub const MAX_LEASE_TTL_MS: u64 = 24 * 60 * 60 * 1_000;

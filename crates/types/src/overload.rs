@@ -22,6 +22,8 @@ pub const REQUEST_MEMORY: &str = "request_memory";
 pub const REQUEST_IDS: &str = "request_ids";
 /// The name that replaces `write_queue` while a node's writes wait for compaction.
 pub const COMPACTION: &str = "compaction";
+/// The name of the limits on open snapshots, and on the pauses for new ones.
+pub const SNAPSHOTS: &str = "snapshots";
 /// Their numbers follow those of [`Limit::ALL`].
 const LATER_LIMITS: &[(&str, &str)] = &[
     (
@@ -38,6 +40,12 @@ const LATER_LIMITS: &[(&str, &str)] = &[
         COMPACTION,
         "the node slows writes to the pace of its compactions, and has more queued than it can finish in time; keep \
          fewer writes in flight, use faster disks or cores, or add nodes",
+    ),
+    (
+        SNAPSHOTS,
+        "new snapshots are at their limit of pausing writes for 1% of the time, or open ones at a node's limit of 32 \
+         cuts (2 with sled), 4096 tokens or 1/8 of `memory`, or about half of that per user; close snapshots when you are \
+         done, open them less often, or retry later",
     ),
 ];
 

@@ -55,6 +55,7 @@ impl Metrics {
         samples.security(&local.options, &self.authority)?;
         samples.manager(view)?;
         samples.transactions(view)?;
+        samples.snapshots(view)?;
         samples.quotas(view)?;
         assessment.map_or(Ok(()), |assessment| samples.health(&local.env, &assessment))?;
         if let Some(host) = view.opening_host() {
@@ -192,6 +193,23 @@ impl Samples {
             down.with_label_values(&[id]).set((record.state() == v1::NodeState::Down).into());
         }
         Ok(())
+    }
+
+    fn snapshots(&self, view: &ClusterView) -> Result<()> {
+        let Some(serving) = view.serving.peek() else { return Ok(()) };
+        let stats = serving.snapshots.stats();
+        let help = "Cuts that the node keeps for clients' snapshots.";
+        self.gauge("annulus_snapshot_cuts", help, stats.cuts)?;
+        let help = "Memory and disk space that clients' snapshots keep from being freed.";
+        let retained = self.family("annulus_snapshot_retained_bytes", help, &["kind"])?;
+        retained.with_label_values(&["memory"]).set(stats.memory_bytes as f64);
+        retained.with_label_values(&["disk"]).set(stats.disk_bytes as f64);
+        let help =
+            "Time for which the snapshots that this node took have paused transactions or writes.";
+        self.total_seconds("annulus_snapshot_pause_seconds_total", help, stats.pause_us)?;
+        let help =
+            "Snapshots that the node has ended for lack of disk space, or because of corruption.";
+        self.counter("annulus_snapshot_early_ends_total", help, stats.early_ends)
     }
 
     fn transactions(&self, view: &ClusterView) -> Result<()> {

@@ -366,6 +366,7 @@ fn headers_round_trip() {
     });
     for (consistency, cluster) in modes.into_iter().zip([None, Some(CLUSTER)].into_iter().cycle()) {
         let header = Header {
+            snapshot: None,
             cluster,
             namespace: NamespaceId(0),
             table_version: TableVersion(4),

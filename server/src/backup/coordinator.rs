@@ -7,7 +7,8 @@
 //! 3. *Hold* pauses the writes of all groups.
 //! 4. *Cut* captures the groups, and resumes writes and transactions.
 //!
-//! A mark has the same rounds without a copy. They use their own actions, which an older node refuses.
+//! A mark and the cut of a snapshot have the same rounds without a copy. They use their own actions, which an older node
+//! refuses.
 //!
 //! # Invariants
 //!
@@ -27,14 +28,17 @@ use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1::{self, BackupAction};
 use annulus_types::disk::NO_ROOM_REMEDY;
 use annulus_types::{Error, ErrorKind, NodeId};
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::copies::IS_PAUSED;
 use super::{BackupService, DRAIN_HOLDS, micros};
 use crate::serving::Serving;
+use crate::snapshots::Claim;
 
 /// How long a node may take to prepare or release, in addition to the time on the network.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,6 +57,8 @@ pub(super) struct Coordinator {
     leaders: Mutex<BTreeMap<NodeId, v1::ControlBackupReply>>,
     /// The boots that each node has reported last.
     boots: Mutex<BTreeMap<NodeId, v1::NodeBoots>>,
+    /// The snapshots that the next round is for.
+    snapshots: Mutex<Vec<v1::SnapshotClaim>>,
 }
 
 impl Coordinator {
@@ -74,6 +80,7 @@ impl Coordinator {
             deadline,
             leaders: Mutex::default(),
             boots: Mutex::default(),
+            snapshots: Mutex::default(),
         }
     }
 
@@ -98,6 +105,49 @@ impl Coordinator {
             Err(error) => Err(error),
         };
         Ok(mark_reply(cut, pause, self.hold))
+    }
+
+    /// Runs the first round for snapshots, and returns the ids that a leader has no room for.
+    pub(super) async fn prepare_snapshots(
+        &self,
+        claims: &[Claim],
+    ) -> Result<BTreeSet<Bytes>, Error> {
+        *self.snapshots.lock() = claims.iter().map(Claim::encode).collect();
+        let mut leaders = self.prepare(BackupAction::PrepareSnapshot).await?;
+        let refused = leaders.values_mut().flat_map(|reply| reply.refused.drain(..)).collect();
+        *self.leaders.lock() = leaders;
+        Ok(refused)
+    }
+
+    /// Runs the other rounds for the snapshots that fit. After a failure, the nodes must be released.
+    pub(super) async fn cut_snapshots(
+        &self,
+        claims: &[Claim],
+    ) -> Result<v1::TakeBackupReply, Error> {
+        *self.snapshots.lock() = claims.iter().map(Claim::encode).collect();
+        self.pause(BackupAction::HoldSnapshot).await?;
+        self.capture(BackupAction::CutSnapshot, self.node_deadline() + self.hold).await
+    }
+
+    /// Fails only if a snapshot belongs to another user. On a node that does not reply, the snapshots expire.
+    pub(super) async fn close_snapshots(
+        &self,
+        nodes: BTreeSet<NodeId>,
+        claims: &[Claim],
+    ) -> Result<(), Error> {
+        *self.snapshots.lock() = claims.iter().map(Claim::encode).collect();
+        let deadline = self.deadline.min(self.node_deadline());
+        let close = |node| self.ask(node, BackupAction::CloseSnapshot, Vec::new(), deadline);
+        for (node, reply) in join_all(nodes.into_iter().map(close)).await {
+            match reply {
+                Err(error) if error.kind == ErrorKind::Forbidden => return Err(error),
+                Err(error) => {
+                    tracing::debug!(%node, %error, "failed to close a snapshot; it will expire")
+                }
+                Ok(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Drains the transactions, and then holds all groups with the action `hold`.
@@ -159,7 +209,9 @@ impl Coordinator {
                 Err(error) => drop(failures.insert(node, error)),
             }
             if missing.is_empty() {
-                let _ = timeout(FOLLOWER_WAIT, replies.count()).await;
+                if action != BackupAction::PrepareSnapshot {
+                    let _ = timeout(FOLLOWER_WAIT, replies.count()).await;
+                }
                 return Ok(leaders);
             }
         }
@@ -210,6 +262,7 @@ impl Coordinator {
             stored: false,
             log_report: None,
             base: if needs_base { self.base.clone() } else { Vec::new() },
+            snapshots: self.snapshots.lock().clone(),
         };
         let mut reply = self.service.serve_control(request, deadline).await;
         if let Ok(reply) = &mut reply
@@ -265,6 +318,9 @@ fn unprepared(
         kind => *kind == ErrorKind::Unimplemented,
     });
     let old = list(old.map(|(node, _)| format!("node {node}")));
+    if !old.is_empty() && action == BackupAction::PrepareSnapshot {
+        return Error::refused(ErrorKind::Unimplemented);
+    }
     if !old.is_empty() && action == BackupAction::PrepareMark {
         return Error::not_ready(format!(
             "the release on {old} has no marks; upgrade every node first"
@@ -277,8 +333,8 @@ fn unprepared(
     let (plural, groups) = (if groups.len() == 1 { "" } else { "s" }, list(groups.iter()));
     let leaderless = format!("no leader is available for group{plural} {groups}");
     let mut reasons: Vec<_> = failures.iter().map(reason).collect();
-    // A leader that lacks disk space does not prepare either. Only the text shows that cause.
-    if !reasons.iter().any(|reason| reason.contains(NO_ROOM_REMEDY)) {
+    // A leader that lacks disk space or is paused does not prepare either. Only the text shows that cause.
+    if !reasons.iter().any(|reason| reason.contains(NO_ROOM_REMEDY) || reason.contains(IS_PAUSED)) {
         reasons.insert(0, leaderless);
     }
     Error::not_ready(reasons.join("; "))

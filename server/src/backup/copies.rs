@@ -1,7 +1,8 @@
 //! This node's part of each backup: first a drain and a hold, then a copy of the groups that it led at the cut.
 //!
 //! One task per copy exports the views and then keeps the files, so a slow reader pins only disk space (E2). A mark
-//! ends with its hold, and leaves nothing behind. The copy for an incremental backup lacks the values of its base.
+//! ends with its hold, and leaves nothing behind. The copy for an incremental backup lacks the values of its base. The
+//! views for clients' snapshots go to [`crate::snapshots`].
 //!
 //! # Failure
 //!
@@ -14,13 +15,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::Retained;
 use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
 use annulus_raft::cut::{Cut, CutFiles, HeldGroups, Hold};
-use annulus_runtime::{OnEnd, Tasks};
+use annulus_runtime::{BootTime, OnEnd, Tasks};
 use annulus_types::disk::NO_ROOM_REMEDY;
 use annulus_types::features::TRANSACTION_VERSION;
 use annulus_types::{Error, ErrorKind, GroupId};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -28,6 +31,8 @@ use tokio::time::{sleep, timeout};
 use super::pages::{self, ShardReader};
 use super::{DRAIN_HOLDS, hold_limit, micros};
 use crate::serving::Serving;
+use crate::shards::CutShard;
+use crate::snapshots::{self, Claim};
 use crate::transactions::Paused;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,6 +40,7 @@ const MAX_COPIES: usize = 16;
 /// The longest time that a read waits for its shard's file before it returns an empty page.
 const MAX_EXPORT_WAIT: Duration = Duration::from_secs(1);
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const IS_PAUSED: &str = "a backup, mark or other snapshot is pausing it";
 
 /// The drains, holds and copies of a node, by backup id.
 #[derive(Default)]
@@ -46,8 +52,10 @@ pub struct Copies {
 }
 
 enum Held {
-    ForCopy(Hold),
-    ForMark(HeldGroups),
+    Backup(Hold),
+    Mark(HeldGroups),
+    /// With the time at which the hold began.
+    Snapshots(HeldGroups, BootTime),
 }
 
 struct NodeCopy {
@@ -106,7 +114,14 @@ impl Copies {
                 reply = prepared(serving, &serving.host.cuts().prepare_mark())
             }
             BackupAction::Drain => self.drain(serving, request).await?,
-            BackupAction::Hold | BackupAction::HoldMark => self.hold(serving, request)?,
+            BackupAction::PrepareSnapshot => reply = self.prepare_snapshots(serving, request)?,
+            BackupAction::Hold | BackupAction::HoldMark | BackupAction::HoldSnapshot => {
+                self.hold(serving, request).await?;
+            }
+            BackupAction::CutSnapshot => reply = self.cut_snapshots(serving, request).await?,
+            BackupAction::CloseSnapshot => {
+                serving.snapshots.close(&Claim::decode_all(&request.snapshots)?)?;
+            }
             BackupAction::Cut => reply = self.cut(serving, id, &request.base).await?,
             BackupAction::Mark => reply = self.mark(serving, id).await?,
             BackupAction::Renew => drop(self.touch(id)?),
@@ -116,6 +131,7 @@ impl Copies {
                 if let Some(copy) = self.copies.lock().remove(&id) {
                     copy.released.notify_one();
                 }
+                serving.snapshots.abandon(id);
             }
             BackupAction::Unspecified | BackupAction::ReportLog => {
                 return Err(Error::bad_request("action", "must be RENEW or RELEASE"));
@@ -172,18 +188,26 @@ impl Copies {
         })
     }
 
-    fn hold(
+    async fn hold(
         self: &Arc<Self>,
         serving: &Serving,
         request: &v1::ControlBackupRequest,
     ) -> Result<(), Error> {
         let (id, limit) = (request.backup_id, hold_limit(request.hold_ms)?);
         let groups: Vec<GroupId> = request.groups.iter().copied().map(GroupId).collect();
-        let hold = if request.action() == BackupAction::HoldMark {
-            Held::ForMark(serving.host.cuts().hold_for_mark(&groups, limit)?)
-        } else {
-            self.check_room()?;
-            Held::ForCopy(serving.host.cuts().hold(&groups, limit)?)
+        let cuts = serving.host.cuts();
+        let hold = match request.action() {
+            BackupAction::HoldMark => Held::Mark(cuts.hold_for_mark(&groups, limit)?),
+            BackupAction::HoldSnapshot => {
+                let since = serving.env.clock.boot();
+                let held = cuts.hold_for_mark(&groups, limit)?;
+                held.settle().await?;
+                Held::Snapshots(held, since)
+            }
+            _ => {
+                self.check_room()?;
+                Held::Backup(cuts.hold(&groups, limit)?)
+            }
         };
         self.holds.lock().insert(id, hold);
         // Writes resume without this task. It frees the hold's permit for views.
@@ -202,10 +226,51 @@ impl Copies {
     }
 
     async fn mark(&self, serving: &Serving, id: u64) -> Result<v1::ControlBackupReply, Error> {
-        let Some(Held::ForMark(groups)) = self.take_hold(id) else { return Err(lapsed()) };
+        let Some(Held::Mark(groups)) = self.take_hold(id) else { return Err(lapsed()) };
         let (starts, pause) = groups.mark().await?;
         let described = pages::describe(serving.node, starts);
         let (shards, _) = described.map_err(|error| Error::not_ready(error.to_string()))?;
+        Ok(v1::ControlBackupReply { shards, write_pause_us: micros(pause), ..Default::default() })
+    }
+
+    fn prepare_snapshots(
+        &self,
+        serving: &Serving,
+        request: &v1::ControlBackupRequest,
+    ) -> Result<v1::ControlBackupReply, Error> {
+        if !self.drains.lock().is_empty() || !self.holds.lock().is_empty() {
+            return Err(Error::not_ready(IS_PAUSED));
+        }
+        let engine = serving.host.engine();
+        // A view of no keys shares its memtables with the views of the cut, which also copy the write buffer.
+        let empty = engine.view(Bytes::new()..Bytes::new());
+        let mut shared = Retained::default();
+        empty.map_err(|error| Error::not_ready(error.to_string()))?.add_retained(&mut shared);
+        let claims = Claim::decode_all(&request.snapshots)?;
+        let refused = serving.snapshots.refused(&claims, &shared, engine.backlog() as u64);
+        Ok(v1::ControlBackupReply {
+            refused: refused.iter().map(|id| Bytes::copy_from_slice(id)).collect(),
+            ..prepared(serving, &serving.host.cuts().prepare_mark())
+        })
+    }
+
+    async fn cut_snapshots(
+        &self,
+        serving: &Serving,
+        request: &v1::ControlBackupRequest,
+    ) -> Result<v1::ControlBackupReply, Error> {
+        let id = request.backup_id;
+        let Some(Held::Snapshots(groups, since)) = self.take_hold(id) else {
+            return Err(lapsed());
+        };
+        let claims = Claim::decode_all(&request.snapshots)?;
+        let (views, pause) = groups.views().await?;
+        let starts = views.iter().map(|view| view.start.clone()).collect();
+        let described = pages::describe(serving.node, starts);
+        let (shards, _) = described.map_err(|error| Error::not_ready(error.to_string()))?;
+        let kept: Result<Vec<CutShard>, _> = views.into_iter().map(CutShard::new).collect();
+        let kept = kept.map_err(|error| Error::not_ready(error.to_string()))?;
+        serving.snapshots.keep(snapshots::Cut::new(id, since, kept, &serving.host), &claims)?;
         Ok(v1::ControlBackupReply { shards, write_pause_us: micros(pause), ..Default::default() })
     }
 
@@ -215,7 +280,7 @@ impl Copies {
         id: u64,
         base: &[v1::BaseRevision],
     ) -> Result<v1::ControlBackupReply, Error> {
-        let Some(Held::ForCopy(hold)) = self.take_hold(id) else { return Err(lapsed()) };
+        let Some(Held::Backup(hold)) = self.take_hold(id) else { return Err(lapsed()) };
         let omit_up_to = pages::thinned_shards(base)?;
         let cut = hold.cut().await?;
         let starts = cut.starts().await;

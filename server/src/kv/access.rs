@@ -65,6 +65,7 @@ impl Restricted for Call {
             Self::TxnStep(_) => Ok(()),
             Self::Expire(expire) => key(Access::ReadWrite, &expire.key),
             Self::Purge(purge) => keys(Access::ReadWrite, &purge.keys),
+            Self::OpenSnapshot(_) => caller.check(name, Requirement::AnyRead),
             Self::Advance(_) => caller.check(name, Requirement::WriteAll),
             // Whether a page is refused tells on which side of the cursor an unreadable key is.
             Self::ListLeases(v1::ListLeasesRequest { keys_of, cursor: Some(cursor), .. })
@@ -107,6 +108,12 @@ impl Restricted for v1::CountRequest {
 impl Restricted for v1::DeleteRangeRequest {
     fn authorize(&self, caller: &Caller) -> Result<(), Error> {
         check_range(caller, self.spec().name, Access::ReadWrite, &self.range)
+    }
+}
+
+impl Restricted for v1::CloseSnapshotRequest {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check(self.spec().name, Requirement::AnyRead)
     }
 }
 

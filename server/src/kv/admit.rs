@@ -30,6 +30,9 @@ use crate::operation::{self, BuildAnswer, Identity, Op, Plan, Scan, Work};
 use crate::quotas::Quotas;
 use crate::writers::OpId;
 
+/// The calls that can read a snapshot.
+const SNAPSHOT_READS: [&str; 4] = ["get", "scan_slices", "scan", "count"];
+
 /// The header, caller and deadline of a call.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
@@ -82,6 +85,9 @@ pub(super) enum Admitted {
     Read(Bytes),
     Scan(Box<Scan>),
     Lease(Query),
+    OpenSnapshot {
+        ttl_ms: u64,
+    },
     Write(Write),
     /// The write has no body, because each attempt encodes its own.
     Transaction(Write, Distributed),
@@ -165,6 +171,9 @@ pub(super) fn check(
     request: &impl Restricted,
 ) -> Result<Option<Identity>, Error> {
     let id = op_for(request.spec().effect, &context.header, op)?;
+    if context.header.snapshot.is_some() && !SNAPSHOT_READS.contains(&request.spec().name) {
+        context.header.refuse_snapshot()?;
+    }
     request.try_for_each_key(|field, key| {
         if key.is_empty() || key.len() > KEY_BYTES {
             let subject = if matches!(field, "items" | "guards") { "each key " } else { "" };
@@ -232,7 +241,11 @@ pub(super) fn admit(
     let resends = op.map_or(0, |op| u8::try_from(op.attempt).unwrap_or(u8::MAX));
     let notable = Notable::of(&context.caller, &call);
     Ok(match operation::validate(call, &context.header, cluster)? {
+        Work::Read(key) if context.header.snapshot.is_some() => {
+            Admitted::Scan(Box::new(Scan::SnapshotKey(key)))
+        }
         Work::Read(key) => Admitted::Read(key),
+        Work::OpenSnapshot { ttl_ms } => Admitted::OpenSnapshot { ttl_ms },
         Work::Scan(scan) => Admitted::Scan(scan),
         Work::Lease { lease, renew: true } => Admitted::Lease(Query::KeepAlive(lease)),
         Work::Lease { lease, renew: false } => {

@@ -31,6 +31,9 @@ impl KvService {
             }
             Admitted::Scan(scan) => Box::pin(self.run_scan(context, *scan, charge)).await,
             Admitted::Lease(query) => Box::pin(serving.query_lease(context, query)).await,
+            Admitted::OpenSnapshot { ttl_ms } => {
+                Box::pin(self.open_snapshot_here(serving, context, ttl_ms)).await
+            }
             Admitted::Transaction(write, mutation) => {
                 Box::pin(serving.commit(context, write, mutation)).await
             }

@@ -17,7 +17,8 @@ use prometheus::{
 };
 use tokio::time::Instant;
 
-const MODES: [&str; 6] = ["write", "linearizable", "strict", "session", "bounded", "any"];
+const MODES: [&str; 7] =
+    ["write", "linearizable", "strict", "session", "bounded", "any", "snapshot"];
 
 pub(super) struct RequestMetrics {
     requests: IntCounterVec,
@@ -74,6 +75,7 @@ impl Timer {
             v1::Consistency::Session => 3,
             v1::Consistency::Bounded => 4,
             v1::Consistency::Any => 5,
+            v1::Consistency::Snapshot => 6,
         };
         let series = (spec.index * MODES.len() + mode) as u32;
         let explains = header.is_some_and(|header| header.explain);

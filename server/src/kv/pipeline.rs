@@ -573,6 +573,7 @@ fn approximate_size(answer: &Answer) -> usize {
         Answer::Scanned(read) => read.size(),
         Answer::LeasesListed(page) => prost::Message::encoded_len(page),
         Answer::KeyLease(found) => found.value.len(),
+        Answer::SnapshotOpened(opened) => opened.snapshot.len(),
         Answer::BatchWritten(written) => 9 * written.versions.len(),
         Answer::Transacted(reply) => prost::Message::encoded_len(reply),
         Answer::TxnRead(reply) => prost::Message::encoded_len(reply),

@@ -27,14 +27,19 @@ use crate::weaken::Weakened;
 /// A call for at most this many keys of a shard never yields.
 const MAX_SHORT_KEYS: u64 = 128;
 /// A reply of this size belongs to a large scan. Clients ask for at least twice as much.
-const MIN_LARGE_BYTES: usize = 4 * 1024;
+pub(super) const MIN_LARGE_BYTES: usize = 4 * 1024;
 
 /// Whether a call may be part of a scan of many keys. Counts are exempt, because one call can outlast any pause.
-fn may_yield(scan: &SliceScan) -> bool {
+pub(super) fn may_yield(scan: &SliceScan) -> bool {
     scan.limit > MAX_SHORT_KEYS
         && scan.slices > 0
         && !scan.count_only
         && scan.range.token().is_none()
+}
+
+/// The count of a whole shard includes keys outside the range that the caller was permitted.
+pub(super) fn hides_count(context: &Context, scan: &SliceScan) -> bool {
+    scan.slices == 0 && !scan.range.is_all() && context.caller.is_enforced()
 }
 
 impl KvService {
@@ -45,6 +50,12 @@ impl KvService {
         charge: &Charge<'_>,
     ) -> Result<Answer, Error> {
         match scan {
+            Scan::Slices(scan) if context.header.snapshot.is_some() => {
+                Box::pin(self.scan_snapshot(context, scan, charge)).await.map(Answer::Scanned)
+            }
+            Scan::SnapshotKey(key) => {
+                Box::pin(self.get_from_snapshot(context, key, charge)).await.map(Answer::Found)
+            }
             Scan::Slices(scan) => {
                 self.read_slices(context, scan, charge).await.map(Answer::Scanned)
             }
@@ -89,13 +100,22 @@ impl KvService {
             serving.wait_for_range(&shard, &scan, context.deadline).await?;
         }
 
-        // The count of a whole shard includes keys outside the range that the caller was permitted.
-        let hides_count = scan.slices == 0 && !scan.range.is_all() && context.caller.is_enforced();
+        let hides_count = hides_count(context, &scan);
         let shards = Arc::clone(&serving.shards);
-        let scanners =
-            if scan.range.token().is_some() { &self.tag_scanners } else { &self.scanners };
+        let has_tag = scan.range.token().is_some();
+        let scanners = if has_tag { &self.tag_scanners } else { &self.scanners };
         let token = shard.first_token();
-        let job = move || shards.scan(&shard, &scan);
+        let observer = (!has_tag).then(|| Arc::clone(&self.observer));
+        let job = move || {
+            let Some(observer) = observer else { return shards.scan(&shard, &scan) };
+            // The time is taken on the scanner's thread, so the wait in its queue does not count.
+            let started = Instant::now();
+            let scanned = shards.scan(&shard, &scan);
+            if let Ok(Some(scanned)) = &scanned {
+                observer.scanned(&scan, &scanned.reply, started.elapsed());
+            }
+            scanned
+        };
         let job_started = Instant::now();
         let scanned = scanners.run(context.deadline, 0, job).await?.map_err(|error| {
             group.distrust(&error.to_string());

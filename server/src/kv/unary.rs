@@ -171,6 +171,10 @@ impl KvService {
             admit::check(&context, op_of(&request).as_ref(), &request)?;
             let serving = self.serving.get(&context.header)?;
             let mut request = request.clone();
+            if context.header.snapshot.is_some() {
+                // The snapshot's nodes check who owns it.
+                request.ensure_header().on_behalf_of = context.caller.forwarded_as();
+            }
             rpc.continue_trace(&mut request);
             let mut reply = run(&*serving.forward, request, context.remaining()).await?;
             explain::executed(receipts(&mut reply).first_mut(), &rpc.timer, serving.node);
@@ -205,6 +209,20 @@ impl KvService {
             result
         };
         let result = attempt.await;
+        self.finish(&rpc, result, rpc.budget.charge())
+    }
+
+    pub(super) async fn serve_close_snapshot(
+        &self,
+        request: Request<v1::CloseSnapshotRequest>,
+    ) -> Result<Response<v1::CloseSnapshotReply>, Status> {
+        let (rpc, request) = self.start(request);
+        let attempt = async {
+            let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
+            admit::check(&context, op_of(&request).as_ref(), &request)?;
+            self.close_snapshot_everywhere(&context, &request.snapshot).await
+        };
+        let result = attempt.await.map(|()| v1::CloseSnapshotReply {});
         self.finish(&rpc, result, rpc.budget.charge())
     }
 

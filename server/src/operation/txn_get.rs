@@ -8,6 +8,12 @@ use super::fields::check_count;
 use super::{Origin, Scan, Work};
 
 pub(super) fn validate(request: v1::TxnGetRequest, _: Origin) -> Result<Work, Error> {
-    check_count("keys", request.keys.len(), 1..=TXN_KEYS)?;
+    let count = request.keys.len();
+    if count > TXN_KEYS {
+        let message =
+            format!("must have 1 to {TXN_KEYS} elements, has {count}; use a snapshot for more");
+        return Err(Error::bad_request("keys", message));
+    }
+    check_count("keys", count, 1..=TXN_KEYS)?;
     Ok(Work::Scan(Box::new(Scan::Atomic(request.keys))))
 }

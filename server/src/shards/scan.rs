@@ -87,7 +87,7 @@ impl Shards {
     }
 }
 
-fn merge<'a>(
+pub(super) fn merge<'a>(
     scan: &SliceScan,
     slices: impl Iterator<Item = u16>,
     shard_time_ms: u64,

@@ -491,6 +491,8 @@ impl Kv for Node {
         revoke_lease(RevokeLeaseRequest) -> LeaseReply,
         list_leases(ListLeasesRequest) -> ListLeasesReply,
         get_key_lease(GetKeyLeaseRequest) -> GetKeyLeaseReply,
+        open_snapshot(OpenSnapshotRequest) -> OpenSnapshotReply,
+        close_snapshot(CloseSnapshotRequest) -> CloseSnapshotReply,
     }
 
     async fn open_writer(

@@ -6,6 +6,7 @@ use annulus_types::ErrorKind;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 
+use crate::calls::SnapshotRef;
 use crate::channels::{Channel, Limits, ReplyFuture, timed};
 use crate::error::Error;
 use crate::scan::{KeyCount, Scan, ScanEntry, ScanPage, Source};
@@ -18,11 +19,12 @@ impl Source {
         receipts: fn(&R) -> &Vec<v1::Receipt>,
         send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
     ) -> Result<R, Error> {
-        let Self { client, range, consistency, strict, deadline, .. } = self;
-        range.check()?;
+        let Self { client, consistency, strict, snapshot, deadline, .. } = self;
+        self.check()?;
         client.check_session()?;
         let (session, consistency) = (client.session_for(consistency), consistency.clone());
         let header = Header { consistency, session, strict: *strict, ..Header::default() };
+        let header = SnapshotRef::extend(snapshot.as_deref(), header);
         let (channels, observation) = (client.channels(), client.observation(operation));
         let observed = observation.as_deref();
         let read = client.read_at_endpoint(channels, header, *deadline, observed, send).await;
@@ -32,7 +34,11 @@ impl Source {
             }
             observation.finish();
         }
-        Ok(read?.0)
+        match read {
+            Ok((reply, _)) => Ok(reply),
+            Err(error) if snapshot.is_some() => Err(SnapshotRef::explain(error.into())),
+            Err(error) => Err(error.into()),
+        }
     }
 
     pub(crate) async fn count_at_endpoint(self) -> Result<KeyCount, Error> {

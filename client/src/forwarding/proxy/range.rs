@@ -7,6 +7,7 @@ use annulus_proto::convert::{range_of, shared_header_of};
 use annulus_proto::v1;
 use annulus_types::{Revision, ShardId};
 
+use crate::calls::SnapshotRef;
 use crate::client::Client;
 use crate::delete_range::{DeleteRange, Position};
 use crate::error::Error;
@@ -86,11 +87,15 @@ impl Client {
             None => self.clone(),
         };
         let (consistency, strict) = (header.consistency, header.strict);
+        let on_behalf_of = header.on_behalf_of;
+        let snapshot =
+            header.snapshot.map(|token| SnapshotRef { token, on_behalf_of, closer: None.into() });
         Ok(Source {
             client,
             range: range_of(range)?,
             consistency,
             strict,
+            snapshot: snapshot.map(Arc::new),
             deadline: Some(deadline),
             served: Arc::default(),
         })

@@ -85,6 +85,32 @@ async fn cut_includes_an_entry_in_flight_that_is_acknowledged_during_the_hold() 
     assert_eq!(names(hold).await.unwrap(), ["before", "in flight"]);
 }
 
+/// Returns whether an entry was applied after the hold had been confirmed, when readers could still miss it.
+async fn entry_is_applied_after_the_confirmation(weaken: Weakened) -> bool {
+    let cluster = cluster_with_a_write(312, weaken).await;
+    let last = cluster.group(1).status().last_index;
+    let stall = |is_stalled| [2, 3].map(|node| cluster.stall_disk(node, is_stalled));
+    stall(true);
+    let holding = async {
+        until("the entry is in flight", || cluster.group(1).status().last_index > last).await;
+        let held = cluster.host(1).cuts().hold_for_mark(&[GROUP], ms(250)).expect("node 1 leads");
+        stall(false);
+        held.settle().await.expect("the hold is intact");
+        (held, cluster.group(1).applied_index())
+    };
+    let (written, (_held, confirmed)) =
+        tokio::join!(cluster.propose(1, "in flight", 2, TIMEOUT), holding);
+    written.expect("the entry commits");
+    cluster.group(1).applied_index() > confirmed
+}
+
+#[tokio::test(start_paused = true)]
+async fn hold_of_a_snapshot_is_confirmed_only_after_its_entry_in_flight() {
+    assert!(!entry_is_applied_after_the_confirmation(Weakened::default()).await);
+    let weakened = Weakened::by(Weaken::HoldWithEntryInFlight);
+    assert!(entry_is_applied_after_the_confirmation(weakened).await);
+}
+
 async fn coordinator_is_slow(weaken: Weakened) -> Result<Vec<Bytes>, Error> {
     let cluster = cluster_with_a_write(303, weaken).await;
     let (hold, started) = (hold(&cluster, ms(250)), Instant::now());

@@ -110,6 +110,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         let tasks = match &scan {
             Scan::Atomic(_) => &mut self.atomic_reads,
             Scan::Leases(_) => &mut self.scans,
+            Scan::SnapshotKey(_) => &mut self.ap_tag_scans,
             Scan::Slices(scan) => match (is_ap, scan.range.token()) {
                 (false, None) => &mut self.scans,
                 (false, Some(_)) => &mut self.tag_scans,

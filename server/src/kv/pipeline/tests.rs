@@ -11,6 +11,7 @@ use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 
 use super::*;
+use crate::backup::{BackupService, Dial};
 use crate::intake::{Intake, Kind};
 use crate::kv::observer::{Observer, ObserverOptions};
 use crate::serving::ServingCell;
@@ -31,8 +32,10 @@ fn calls_per_poll(messages: usize, value_bytes: usize) -> usize {
     let (registry, serving) = (Registry::new(), Arc::<ServingCell>::default());
     let intake = Intake::new(&RequestMemory::new(MEMORY_BYTES, "client", &registry).unwrap());
     let observer = Observer::register(Arc::clone(&serving), ObserverOptions::default(), &registry);
+    let dial: Dial = Box::new(|_| Box::pin(std::future::ready(None)));
+    let cuts = BackupService::new(Arc::clone(&serving), Arc::default(), dial, || {}, drop);
     let mut pipeline = Pipeline::new(
-        &KvService::new(serving, Blocking::Aside, MEMORY_BYTES, Arc::new(observer.unwrap())),
+        &KvService::new(serving, Blocking::Aside, MEMORY_BYTES, Arc::new(observer.unwrap()), cuts),
         Authority::new(Clock::simulated(1_000, 0), Options::default()).node(),
         TraceParent::of(&MetadataMap::new()),
         Messages::new(&intake, body, Kind::Pipeline, false),

@@ -98,7 +98,9 @@ fn into_replies(reads: Reads) -> Result<Vec<v1::GetReply>, Error> {
 }
 
 fn too_large() -> Error {
-    let message = format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
+    let message = format!(
+        "the values must total at most {TXN_GET_BYTES} bytes; read fewer keys, or use a snapshot"
+    );
     Error::bad_request("keys", message)
 }
 

@@ -165,6 +165,8 @@ impl Proposer<'_> {
         // A pauser sets `pauses` and then reads `in_flight`. This task does the reverse, so at least one of them sees
         // the other's write.
         if !batcher.is_paused() {
+            // A hold that has just begun may have found no entry in flight, and a time entry deletes keys (R7).
+            let is_time_due = is_time_due && !batcher.is_held();
             let is_expiring = is_time_due && is_overdue(batcher.replica.progress.applied());
             let (taken, time_ms) = if is_expiring || began_us < self.paced_us() {
                 (Vec::new(), batcher.group_time(vote))
