@@ -2,6 +2,7 @@
 
 mod chunks;
 mod coordination;
+mod listings;
 
 use annulus_harness::cluster::{Layout, READY};
 use annulus_harness::process::wait_until;
@@ -32,7 +33,7 @@ impl Reply {
         value.unwrap_or_default()
     }
 
-    fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap()
     }
 }
@@ -99,6 +100,7 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     assert!(found.body == largest, "{}", found.head);
     assert!(found.header("annulus-expires-in-ms").parse::<u64>().unwrap() > 3_000_000);
     Box::pin(pages_list_every_key_once(&curl)).await;
+    Box::pin(listings::check(&curl)).await;
     Box::pin(a_session_reads_its_writes(&curl, &Curl { addr: cluster.http(2), tls: None })).await;
     Box::pin(pages_and_oversized_values_are_refused(&curl)).await;
     Box::pin(chunks::check(&curl)).await;

@@ -1,4 +1,4 @@
-//! Keys, transactions, watches and locks over HTTP, under `/v1/`. `docs/reference/http.md` describes the API.
+//! Keys, transactions, snapshots, watches and locks over HTTP, under `/v1/`. `docs/reference/http.md` describes the API.
 //!
 //! # Invariants
 //!
@@ -90,6 +90,7 @@ impl KeyApi {
             .route("/v1/kv/", any(serve))
             .route("/v1/kv/{*key}", any(serve))
             .route("/v1/txn", any(serve))
+            .route("/v1/snapshot", any(serve))
             .route("/v1/watch", any(serve))
             .route("/v1/lock", any(serve))
             .route("/v1/lock/", any(serve))
@@ -153,6 +154,8 @@ impl KeyApi {
                 Box::pin(call.watch(request, (text, charged))).await?
             }
             Action::Lock(key, action) => Box::pin(call.lock(key, action)).await?,
+            Action::OpenSnapshot(ttl_ms) => Box::pin(call.open_snapshot(ttl_ms)).await?,
+            Action::CloseSnapshot(token) => Box::pin(call.close_snapshot(token)).await?,
         };
         describe_sources(&mut response, &call.sources);
         if let Some(session) = call.session {
@@ -278,6 +281,11 @@ impl Call<'_> {
 
     fn read_header(&self) -> v1::RequestHeader {
         let mut header = v1::RequestHeader::default();
+        if let Some(token) = &self.input.snapshot {
+            header.set_consistency(v1::Consistency::Snapshot);
+            token.as_str().clone_into(&mut header.snapshot);
+            return header;
+        }
         match &self.input.consistency {
             Consistency::Linearizable => {}
             Consistency::Any => header.set_consistency(v1::Consistency::Any),
@@ -309,6 +317,18 @@ impl Call<'_> {
             session.observe(&receipt).map_err(|error| applied(error.to_string()))?;
         }
         Ok(())
+    }
+
+    async fn open_snapshot(&self, ttl_ms: u64) -> Result<Response, Failure> {
+        let open = v1::OpenSnapshotRequest { header: None, ttl_ms };
+        let opened = self.api.kv.open_snapshot(self.request(open)).await?.into_inner();
+        Ok(failure::reply(StatusCode::OK, &json!({ "snapshot": opened.snapshot })))
+    }
+
+    async fn close_snapshot(&self, snapshot: String) -> Result<Response, Failure> {
+        let close = v1::CloseSnapshotRequest { header: None, snapshot };
+        self.api.kv.close_snapshot(self.request(close)).await?;
+        Ok(failure::reply(StatusCode::OK, &json!({})))
     }
 
     async fn get(&mut self, key: Bytes, condition: &Condition) -> Result<Response, Failure> {
@@ -374,7 +394,9 @@ fn describe_sources(response: &mut Response, sources: &[(u32, Option<u64>)]) {
 fn describe(entry: &v1::ScanEntry, keys_only: bool) -> Value {
     let mut fields = json!({ "version": entry.version });
     add_bytes(&mut fields, "key", &entry.key);
-    if !keys_only {
+    if entry.is_prefix {
+        fields["is_prefix"] = true.into();
+    } else if !keys_only {
         add_bytes(&mut fields, "value", &entry.value);
     }
     if entry.expires_in_ms > 0 {

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use annulus_client::{Consistency, Error, KeyRange, MayHaveApplied, Receipt, ScanEntry};
 use annulus_text::encoding::Encoding;
@@ -15,21 +16,24 @@ use annulus_text::receipt::ReceiptView;
 use annulus_text::table::{Table, numbers, or_dash, words};
 use annulus_text::units::count_in;
 use annulus_transfer::files::io_error;
+use annulus_types::limits::MAX_SNAPSHOT_TTL_MS;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
 use futures_util::TryStreamExt as _;
+use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::options::parse_consistency;
-use crate::output::{Answer, Format};
+use crate::output::{self, Answer, Format};
 use crate::session::CommandSession;
+use crate::signals::{Signals, code_of_signal};
 
 pub const SCAN_HELP: &str = "\
-A key that exists throughout the scan is listed exactly once; a scan is not a snapshot. A prefix with a
-{tag} reads one shard instead of all. --timeout applies to each request. To copy keys through a pipe,
-use `kvctl export -`.
+A key that exists throughout the scan is listed exactly once. Only --snapshot lists all keys as they
+were at one instant. A prefix with a {tag} reads one shard instead of all. --timeout applies to each
+request. To copy keys through a pipe, use `kvctl export -`.
 
 Examples:
   kvctl scan --prefix user:
@@ -82,7 +86,7 @@ pub struct Scan {
     /// List keys in no particular order, which is faster
     #[arg(long, conflicts_with_all = ["reverse", "delimiter"])]
     unordered: bool,
-    /// Stop after this many keys. If more remain, a page token is printed to standard error
+    /// Stop after this many keys. If more remain, a page token is printed to standard error, except with --snapshot
     #[arg(long, value_name = "N", value_parser = count_in(1..=u64::MAX))]
     limit: Option<u64>,
     /// Omit the values
@@ -94,6 +98,9 @@ pub struct Scan {
     /// Continue an earlier scan with the same range, order and delimiter
     #[arg(long, value_name = "TOKEN")]
     page_token: Option<String>,
+    /// List the keys as they were at one instant. The scan must end within five minutes, and cannot be continued
+    #[arg(long, conflicts_with_all = ["page_token", "consistency", "session"])]
+    snapshot: bool,
 }
 
 /// JSON output of one entry.
@@ -165,17 +172,39 @@ pub async fn count(context: &Context, args: &Selection) -> Result<Answer, Error>
 }
 
 pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
-    let Context { format, encoding, .. } = *context;
-    let range = args.keys.range(encoding)?;
-    let delimiter = encoding.decode("delimiter", args.delimiter.as_deref().unwrap_or_default())?;
+    let range = args.keys.range(context.encoding)?;
+    let delimiter =
+        context.encoding.decode("delimiter", args.delimiter.as_deref().unwrap_or_default())?;
     let page_token = BASE64_URL_SAFE_NO_PAD.decode(args.page_token.as_deref().unwrap_or_default());
     let page_token = page_token.map_err(|_| {
         Error::bad_request("page_token", "expected the token that `kvctl scan --limit N` printed")
     })?;
     let stored = CommandSession::open(context, args.keys.session.as_deref()).await?;
-    let scan = stored.session.scan(range).consistency(args.keys.mode()).deadline(context.limit);
-    let scan =
-        scan.delimiter(delimiter).page_token(page_token).limit(args.limit.unwrap_or(u64::MAX));
+    if !args.snapshot {
+        let scan = stored.session.scan(range).consistency(args.keys.mode()).page_token(page_token);
+        return print(context, args, scan.delimiter(delimiter), &stored).await;
+    }
+    let ttl = Duration::from_millis(MAX_SNAPSHOT_TTL_MS);
+    // An interrupted scan must not leave its snapshot open for that long.
+    let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP])?;
+    let snapshot = stored.client.snapshot().ttl(ttl).deadline(context.limit).await?;
+    let printed = tokio::select! {
+        signal = signals.next() => Ok(Answer { code: code_of_signal(signal.as_raw()), ..Answer::default() }),
+        printed = print(context, args, snapshot.scan(range).delimiter(delimiter), &stored) => printed,
+    };
+    // The listing does not depend on this, and a snapshot that stays open expires.
+    let _ = snapshot.close().await;
+    printed
+}
+
+async fn print(
+    context: &Context,
+    args: &Scan,
+    scan: annulus_client::Scan,
+    stored: &CommandSession<'_>,
+) -> Result<Answer, Error> {
+    let Context { format, encoding, .. } = *context;
+    let scan = scan.deadline(context.limit).limit(args.limit.unwrap_or(u64::MAX));
     let scan = if args.reverse { scan.reverse() } else { scan };
     let scan = if args.unordered { scan.unordered() } else { scan };
     let mut pages = if args.keys_only { scan.keys_only() } else { scan }.pages();
@@ -186,13 +215,14 @@ pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
     while let Some(page) = pages.try_next().await? {
         // The session must cover everything that is printed, even if the scan stops early.
         stored.save(MayHaveApplied::No).await?;
-        match io::stdout().write_all(&printer.page(&page.entries)) {
+        match output::print(io::stdout(), printer.page(&page.entries)).await {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(Answer::default()),
             Err(error) => return Err(io_error("write to", "standard output", &error)),
         }
         receipts.extend(page.receipts.into_iter().map(|receipt| (receipt.shard, receipt)));
-        token = page.next_page_token.map(|token| BASE64_URL_SAFE_NO_PAD.encode(token));
+        let next = page.next_page_token.filter(|_| !args.snapshot);
+        token = next.map(|token| BASE64_URL_SAFE_NO_PAD.encode(token));
     }
     let receipts: Vec<Receipt> = receipts.into_values().filter(|_| args.keys.receipt).collect();
     Ok(printer.finish(token, &receipts, args.keys.prefix().unwrap_or_default()))

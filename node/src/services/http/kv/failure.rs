@@ -20,7 +20,8 @@ use super::{JSON, set};
 const CALL: &str = "/v1";
 /// A parser's message can quote much of the request, and no budget counts the reply.
 const MAX_MESSAGE_BYTES: usize = 8 * 1024;
-const NEEDS_UPGRADE: &str = "this request, or its Idempotency-Key, needs an upgrade to be completed with `kvctl upgrade finish`";
+const NEEDS_UPGRADE: &str = "this request, or its Idempotency-Key, needs an upgrade of all nodes to be completed with \
+    `kvctl upgrade finish`";
 const TOO_OLD: &str = "the position is older than the retained history; start again with `initial`";
 const REUSED_ID: &str = "this Idempotency-Key was used for another request, or for this transaction with its steps in \
     another order, which may have been applied; send a new one with each write, and repeat a write unchanged";
@@ -155,6 +156,7 @@ fn status_of(error: &Error) -> StatusCode {
         }
         ErrorKind::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
         _ if error.kind.is_prefix_full() => StatusCode::INSUFFICIENT_STORAGE,
+        _ if error.kind.is_snapshot_ended() => StatusCode::GONE,
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => StatusCode::BAD_REQUEST,
         ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
         ErrorKind::Forbidden => StatusCode::FORBIDDEN,

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use annulus_proto::convert::SnapshotToken;
 use annulus_proto::v1;
 use annulus_server::request_ids::id_of_text;
 use annulus_text::consistency::parse_consistency;
@@ -38,6 +39,8 @@ pub(super) struct Input {
     /// How long a watch waits for an event, or a lock for its turn.
     pub(super) wait: Duration,
     pub(super) consistency: Consistency,
+    /// The snapshot that a read uses instead of a consistency.
+    pub(super) snapshot: Option<SnapshotToken>,
     /// Set if the caller keeps a session, and then to `None` if the session is new.
     pub(super) session: Option<Option<SessionToken>>,
     /// Only a write has one.
@@ -50,6 +53,7 @@ pub(super) enum Route {
     Txn,
     Watch,
     Lock,
+    Snapshot,
 }
 
 impl Route {
@@ -60,6 +64,7 @@ impl Route {
             ("txn", key) => (Self::Txn, key),
             ("watch", key) => (Self::Watch, key),
             ("lock", key) => (Self::Lock, key),
+            ("snapshot", key) => (Self::Snapshot, key),
             (_, key) => (Self::Kv, key),
         }
     }
@@ -69,11 +74,13 @@ impl Route {
             Self::Kv => "GET, HEAD, PUT, PATCH, DELETE",
             Self::Txn | Self::Watch => "POST",
             Self::Lock => "POST, PUT, DELETE",
+            Self::Snapshot => "POST, DELETE",
         }
     }
 
     pub(super) fn is_read(self, method: &Method) -> bool {
-        self == Self::Watch || matches!(*method, Method::GET | Method::HEAD)
+        matches!(self, Self::Watch | Self::Snapshot)
+            || matches!(*method, Method::GET | Method::HEAD)
     }
 }
 
@@ -91,6 +98,9 @@ pub(super) enum Action {
     },
     Watch(Encoding),
     Lock(Bytes, LockAction),
+    /// With the TTL in milliseconds, or 0 for the default.
+    OpenSnapshot(u64),
+    CloseSnapshot(String),
 }
 
 impl Action {
@@ -107,6 +117,8 @@ impl Action {
             Self::Lock(_, LockAction::Acquire(_)) => "Kv/GrantLease",
             Self::Lock(_, LockAction::Wait(_) | LockAction::Renew(_)) => "Kv/KeepAlive",
             Self::Lock(_, LockAction::Release(_)) => "Kv/RevokeLease",
+            Self::OpenSnapshot(_) => "Kv/OpenSnapshot",
+            Self::CloseSnapshot(_) => "Kv/CloseSnapshot",
         }
     }
 }
@@ -132,15 +144,21 @@ pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Fai
             let key = key_of(key, &mut query)?.ok_or_else(missing)?;
             Action::Lock(key, lock_action(&head.method, &mut query)?)
         }
+        Route::Snapshot => snapshot_action(&head.method, &mut query)?,
     };
     check_headers(&head.headers, &action, has_condition, has_body)?;
     let session = single(&head.headers, SESSION)?.map(session_of).transpose()?;
     let mut consistency =
         if session.is_some() { Consistency::Session } else { Consistency::Linearizable };
-    if matches!(action, Action::Get(..) | Action::List(_))
-        && let Some(mode) = query.parsed("consistency", parse_consistency)?
-    {
-        consistency = mode;
+    let mut snapshot = None;
+    if matches!(action, Action::Get(..) | Action::List(_)) {
+        let mode = query.parsed("consistency", parse_consistency)?;
+        snapshot = snapshot_of(&mut query)?;
+        if snapshot.is_some() && (mode.is_some() || session.is_some()) {
+            let field = if mode.is_some() { "consistency" } else { SESSION };
+            return Err(Error::bad_request(field, "cannot be combined with a snapshot").into());
+        }
+        consistency = mode.unwrap_or(consistency);
     }
     let given = query.parsed("timeout", parse_timeout)?;
     query.finish()?;
@@ -151,7 +169,7 @@ pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Fai
         _ => (given.unwrap_or(DEFAULT_DEADLINE), Duration::ZERO),
     };
     let request_id = if route.is_read(&head.method) { None } else { request_id_of(&head.headers)? };
-    Ok((Input { timeout, wait, consistency, session, request_id }, action))
+    Ok((Input { timeout, wait, consistency, snapshot, session, request_id }, action))
 }
 
 fn key_of(in_path: &str, query: &mut Query) -> Result<Option<Bytes>, Error> {
@@ -204,6 +222,21 @@ fn lock_action(method: &Method, query: &mut Query) -> Result<LockAction, Error> 
     }
 }
 
+fn snapshot_action(method: &Method, query: &mut Query) -> Result<Action, Error> {
+    if method == Method::POST {
+        return Ok(Action::OpenSnapshot(ttl_ms_of(query)?.map_or(0, |ttl_ms| ttl_ms.max(1))));
+    }
+    match snapshot_of(query)? {
+        Some(token) => Ok(Action::CloseSnapshot(token.as_str().to_owned())),
+        None => Err(Error::bad_request("snapshot", "is missing; use the one that POST returned")),
+    }
+}
+
+fn snapshot_of(query: &mut Query) -> Result<Option<SnapshotToken>, Error> {
+    let parse = |text: Bytes| SnapshotToken::parse("snapshot", &String::from_utf8_lossy(&text));
+    query.take("snapshot").map(parse).transpose()
+}
+
 fn ttl_ms_of(query: &mut Query) -> Result<Option<u64>, Error> {
     Ok(query.parsed("ttl", parse_duration)?.map(millis))
 }
@@ -227,10 +260,18 @@ fn check_headers(
         Action::List(_) if has_condition => {
             ("prefix", "cannot be combined with a condition, because a listing has no version")
         }
-        Action::Txn { .. } | Action::Watch(_) | Action::Lock(..) if has_condition => (
-            if headers.contains_key("if-match") { "if-match" } else { "if-none-match" },
-            "is only allowed under /v1/kv; a transaction has its conditions in the body",
-        ),
+        Action::Txn { .. }
+        | Action::Watch(_)
+        | Action::Lock(..)
+        | Action::OpenSnapshot(_)
+        | Action::CloseSnapshot(_)
+            if has_condition =>
+        {
+            (
+                if headers.contains_key("if-match") { "if-match" } else { "if-none-match" },
+                "is only allowed under /v1/kv; a transaction has its conditions in the body",
+            )
+        }
         Action::Lock(..) if headers.contains_key(REQUEST_ID) => {
             (REQUEST_ID, "is not allowed for a lock, whose requests are identified by their lease")
         }
@@ -260,21 +301,36 @@ fn is_encoded(headers: &HeaderMap) -> bool {
 }
 
 fn scan_of(query: &mut Query) -> Result<v1::ScanRequest, Error> {
-    let Some(prefix) = query.take("prefix") else {
-        let message = "is missing; use /v1/kv/KEY to read a key, or /v1/kv?prefix=P to list keys";
-        return Err(Error::bad_request("key", message));
-    };
     let parse_page = |text: &str| {
         let token = BASE64_URL_SAFE_NO_PAD.decode(text);
         token.map_err(|_| "must be the `next_page` of the previous page".to_owned())
     };
     Ok(v1::ScanRequest {
-        range: Some(v1::KeyRange { prefix, ..Default::default() }),
+        range: Some(range_of(query)?),
+        reverse: query.flag("reverse")?,
+        delimiter: query.take("delimiter").unwrap_or_default(),
         limit: query.parsed("limit", count_in(1..=u32::MAX))?.unwrap_or(DEFAULT_PAGE_KEYS),
         keys_only: query.flag("keys_only")?,
         page_token: query.parsed("page", parse_page)?.unwrap_or_default().into(),
         ..Default::default()
     })
+}
+
+fn range_of(query: &mut Query) -> Result<v1::KeyRange, Error> {
+    let prefix = query.take("prefix");
+    let from = query.take("from");
+    let to = query.take("to");
+    if prefix.is_none() && from.is_none() && to.is_none() {
+        let message = "is missing; use /v1/kv/KEY to read a key, or /v1/kv?prefix=P to list keys";
+        return Err(Error::bad_request("key", message));
+    }
+    let from = from.unwrap_or_default();
+    // An empty `to` would mean no bound at all, and swapped bounds would silently list nothing.
+    if to.as_ref().is_some_and(|to| to.is_empty() || *to < from) {
+        let message = "must not be empty or sort before `from`; `from` is the lower bound, also with `reverse`";
+        return Err(Error::bad_request("to", message));
+    }
+    Ok(v1::KeyRange { prefix: prefix.unwrap_or_default(), from, to: to.unwrap_or_default() })
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
