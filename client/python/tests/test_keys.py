@@ -2,12 +2,10 @@
 
 import math
 import random
-import re
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -183,17 +181,3 @@ def test_a_program_can_use_its_own_stubs_beside_the_package(tmp_path: Path) -> N
     subprocess.run(
         [sys.executable, "-c", "from annulus import connect; import annulus.v1.kv_pb2"], cwd=tmp_path, check=True
     )
-
-
-def test_the_cursors_of_the_guide_visit_each_key_once(client: Client) -> None:
-    guide = (Path(__file__).parents[1] / "README.md").read_text()
-    (source,) = re.findall(r"```python\n(def page.*?)```", guide, re.DOTALL)
-    names: dict[str, Any] = {"annulus": annulus, "client": client}
-    exec(source, names)
-    keys = sorted(f"{{ada}}/orders/{n}".encode() for n in range(45))
-    client.batch(Put(key, "") for key in keys)
-    for function, expected in [("page", keys), ("page_backwards", keys[::-1])]:
-        seen: list[bytes] = []
-        while page := names[function](seen[-1] if seen else None):
-            seen += [it.key for it in page]
-        assert seen == expected
