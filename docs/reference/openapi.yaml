@@ -27,10 +27,12 @@ paths:
       summary: Read a key
       parameters:
         - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/snapshot"
       responses:
         "200": { $ref: "#/components/responses/Found" }
         "304": { $ref: "#/components/responses/Unchanged" }
         "404": { $ref: "#/components/responses/Missing" }
+        "410": { $ref: "#/components/responses/Ended" }
         "412": { $ref: "#/components/responses/Failed" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
@@ -39,6 +41,7 @@ paths:
       summary: Read the version and the TTL of a key
       parameters:
         - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/snapshot"
       responses:
         "200":
           description: The key exists.
@@ -94,10 +97,10 @@ paths:
       - $ref: "#/components/parameters/session"
     get:
       operationId: listOrGet
-      summary: List one page of a prefix
-      description: To read one key, use `get` or `getByParameter`.
+      summary: List one page of a range of keys
+      description: Needs `prefix`, `from` or `to`. To read one key, use `get` or `getByParameter`.
       parameters:
-        - { name: prefix, in: query, required: true, schema: { type: string, maxLength: 4096 } }
+        - { name: prefix, in: query, schema: { type: string, maxLength: 4096 } }
         - name: limit
           in: query
           schema: { type: integer, minimum: 1, maximum: 4294967295, default: 1000 }
@@ -107,6 +110,23 @@ paths:
           schema: { type: string }
         - { name: keys_only, in: query, schema: { type: boolean, default: false } }
         - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/snapshot"
+        - name: from
+          in: query
+          description: The inclusive lower bound, also with `reverse`.
+          schema: { type: string, maxLength: 4097 }
+        - name: to
+          in: query
+          description: The exclusive upper bound. It must not sort before `from`.
+          schema: { type: string, minLength: 1, maxLength: 4097 }
+        - name: reverse
+          in: query
+          description: Lists the keys in descending order.
+          schema: { type: boolean }
+        - name: delimiter
+          in: query
+          description: Folds the keys that contain it after the prefix into one entry per common prefix.
+          schema: { type: string, maxLength: 4096 }
       responses:
         "200":
           description: A page, which can be short or empty even if it is not the last.
@@ -115,6 +135,7 @@ paths:
             Annulus-Staleness-Ms: { $ref: "#/components/headers/Staleness" }
             Annulus-Session: { $ref: "#/components/headers/Session" }
           content: { application/json: { schema: { $ref: "#/components/schemas/Page" } } }
+        "410": { $ref: "#/components/responses/Ended" }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
     put:
@@ -174,6 +195,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/key"
         - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/snapshot"
         - $ref: "#/components/parameters/timeout"
         - $ref: "#/components/parameters/session"
         - $ref: "#/components/parameters/ifMatch"
@@ -182,7 +204,38 @@ paths:
         "200": { $ref: "#/components/responses/Found" }
         "304": { $ref: "#/components/responses/Unchanged" }
         "404": { $ref: "#/components/responses/Missing" }
+        "410": { $ref: "#/components/responses/Ended" }
         "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+  /v1/snapshot:
+    parameters:
+      - $ref: "#/components/parameters/timeout"
+    post:
+      operationId: openSnapshot
+      summary: Capture all keys at one instant
+      parameters:
+        - name: ttl
+          in: query
+          description: How long the snapshot can be read, 30s by default and at most 5m.
+          schema: { $ref: "#/components/schemas/Duration" }
+      responses:
+        "200":
+          description: The token for reads and listings.
+          content:
+            application/json:
+              schema: { type: object, required: [snapshot], properties: { snapshot: { type: string } } }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: closeSnapshot
+      summary: Close a snapshot
+      parameters:
+        - { name: snapshot, in: query, required: true, schema: { type: string } }
+      responses:
+        "200":
+          description: The snapshot has ended.
+          content: { application/json: { schema: { type: object } } }
         4XX: { $ref: "#/components/responses/Error" }
         5XX: { $ref: "#/components/responses/Error" }
   /v1/txn:
@@ -335,6 +388,11 @@ components:
       name: consistency
       in: query
       schema: { type: string, pattern: "^(cp|CP|linearizable|ap|AP|any|session|bounded:([0-9.]+(ms|s|m|h|d))+)$" }
+    snapshot:
+      name: snapshot
+      in: query
+      description: A token from `openSnapshot`. It cannot be combined with `consistency` or a session.
+      schema: { type: string }
     session:
       name: Annulus-Session
       in: header
@@ -422,6 +480,9 @@ components:
     Lost:
       description: The lock or the place in its queue is lost.
       content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+    Ended:
+      description: The snapshot has ended. Open another, and repeat all reads.
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
     Unchanged:
       description: The key has a version in If-None-Match.
     Missing:
@@ -465,9 +526,10 @@ components:
         key_base64: { type: string, format: byte }
         value: { type: string }
         value_base64: { type: string, format: byte }
-        version: { type: integer, format: int64, minimum: 1 }
+        version: { type: integer, format: int64, minimum: 0, description: 0 for a common prefix. }
         expires_in_ms: { type: integer, format: int64, minimum: 1 }
         lease: { type: boolean, description: Whether the key is attached to a lease. }
+        is_prefix: { type: boolean, description: Whether the key is a common prefix that ends with the delimiter. }
     Step:
       type: object
       required: [op, key]
@@ -520,7 +582,7 @@ components:
         field: { type: string, description: The invalid input. }
         limit: { type: string, description: The limit that was reached. }
         current: { type: integer, format: int64, nullable: true, description: The version after a failed condition. }
-        oldest: { type: integer, format: int64, description: "For 410, the oldest revision that the shard has retained." }
+        oldest: { type: integer, format: int64, description: "For a watch's 410, the oldest revision that the shard has retained." }
         reason: { type: string, description: "For a transaction's 412: `guard`, `out_of_bounds` or `not_a_number`." }
         line: { type: integer, description: The line of the step that failed. }
         key: { type: string, description: The key of that step. }

@@ -100,6 +100,17 @@ def use_listing(api: GeneratedClient) -> None:
     assert listed == keys, listed
 
 
+def use_snapshot(api: GeneratedClient) -> None:
+    api.call("put", key="report/a", body=api.file(VALUE))
+    token = api.call("open_snapshot", ttl="5m").parsed.snapshot
+    api.call("delete", key="report/a")
+    assert api.call("get", key="report/a", snapshot=token).parsed.payload.read() == VALUE
+    page = api.call("list_or_get", prefix="report/", snapshot=token).parsed
+    assert [entry.key for entry in page.entries] == ["report/a"], page
+    api.call("close_snapshot", snapshot=token)
+    assert api.call("get", 410, key="report/a", snapshot=token).parsed.field == "snapshot"
+
+
 def use_transactions_and_watches(api: GeneratedClient) -> None:
     step, op = api.models.Step, api.models.StepOp
     started = api.call("watch", body=api.models.WatchBody(key="stock")).parsed
@@ -127,6 +138,7 @@ def check_openapi(options: argparse.Namespace, cleanup: ExitStack) -> None:
     use_key(api, "{tag}/a b+c%d?é", "")
     use_key(api, "..", "_by_parameter")
     use_listing(api)
+    use_snapshot(api)
     use_transactions_and_watches(api)
     use_locks(api)
     unused = described_operations() - api.succeeded
