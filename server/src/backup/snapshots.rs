@@ -37,23 +37,21 @@ const MAX_WAITING: usize = MAX_SNAPSHOTS / 2;
 
 /// Spaces the attempts. Pure.
 struct Pacer {
-    /// The start of the coordinator, from which it earns pause time.
-    since: Instant,
-    /// The time from `since` that the pauses so far have used up.
-    spent: Duration,
+    /// When the pauses so far will have been earned back. The credit starts full, so that a new cluster is quick.
+    repaid: Instant,
     next_attempt: Instant,
 }
 
 impl Pacer {
     fn new(now: Instant) -> Self {
-        Self { since: now, spent: Duration::ZERO, next_attempt: now }
+        Self { repaid: now, next_attempt: now }
     }
 
     /// Records an attempt that has just ended.
     fn charge(&mut self, pause: Duration, now: Instant) {
-        let forfeited = (now - self.since).saturating_sub(MAX_CREDIT * PAUSE_FACTOR);
-        self.spent = self.spent.max(forfeited) + pause * PAUSE_FACTOR;
-        self.next_attempt = (self.since + self.spent).max(now + MIN_GAP.max(2 * pause));
+        self.repaid = self.repaid.max(now) + pause * PAUSE_FACTOR;
+        let overdrawn = (self.repaid - now).saturating_sub(MAX_CREDIT * PAUSE_FACTOR);
+        self.next_attempt = now + overdrawn.max(MIN_GAP).max(2 * pause);
     }
 
     /// Refuses a call that cannot wait for the next attempt.
@@ -251,7 +249,7 @@ mod tests {
     /// Runs attempts with this pause as often as the pacer allows for an hour, and returns their total pause.
     fn paused_in_an_hour(idle: Duration, pause: Duration) -> Duration {
         let mut pacer = Pacer::new(Instant::now());
-        let start = pacer.since + idle;
+        let start = pacer.next_attempt + idle;
         let (mut now, mut paused) = (start, Duration::ZERO);
         while now < start + Duration::from_secs(3_600) {
             paused += pause;
@@ -265,10 +263,11 @@ mod tests {
     fn attempts_pause_writes_for_a_hundredth_of_the_time_plus_the_saved_credit() {
         let (share, year) = (Duration::from_secs(36), Duration::from_secs(365 * 86_400));
         for pause in [5, 250, 1_000].map(Duration::from_millis) {
-            let new = paused_in_an_hour(Duration::ZERO, pause);
-            assert!((share..=share + pause).contains(&new), "{pause:?}: {new:?}");
-            let rested = paused_in_an_hour(year, pause);
-            assert!(rested > new && rested <= share + MAX_CREDIT + pause, "{pause:?}: {rested:?}");
+            for idle in [Duration::ZERO, year] {
+                let paused = paused_in_an_hour(idle, pause);
+                let allowed = share..=share + MAX_CREDIT + pause;
+                assert!(allowed.contains(&paused), "{pause:?} after {idle:?}: {paused:?}");
+            }
         }
         let short = Duration::from_micros(100);
         assert!(paused_in_an_hour(year, short) <= short * 5 * 3_600, "at most five per second");
@@ -279,7 +278,8 @@ mod tests {
         let (now, seconds) = (Instant::now(), Duration::from_secs);
         let mut pacer = Pacer::new(now);
         assert_eq!(pacer.check(now + Duration::from_millis(1), now), Ok(()));
-        pacer.charge(Duration::from_millis(100), now);
+        pacer.charge(seconds(1), now);
+        pacer.charge(Duration::from_millis(1_100), now);
         assert_eq!(pacer.check(now + seconds(11), now), Ok(()));
         assert_eq!(pacer.check(now + seconds(5), now), Err(overloaded(seconds(10))));
     }
