@@ -1,11 +1,13 @@
 """Common mistakes in a program or its tests. Each either works, or gets an error that names its cause."""
 
 import asyncio
+import math
 import pickle
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -124,6 +126,21 @@ def test_calls_work_and_time_out_under_a_frozen_clock(
     with pytest.raises(annulus.Unavailable):
         proxied.count("frozen/", timeout=0.2)
     done.set()
+
+
+def test_calls_work_if_grpc_is_exempt_from_a_frozen_clock(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    real, frozen = time.time, time.time() + 1e9
+    monkeypatch.setattr("grpc._channel.time", SimpleNamespace(time=real, perf_counter=time.perf_counter))
+    monkeypatch.setattr(time, "time", lambda: frozen)
+    assert client.count("exempt/") == 0
+
+
+def test_a_whole_float_is_a_limit(client: Client) -> None:
+    client.put_many({"{float}a": "", "{float}b": ""})
+    for limit, expected in [(1.0, 1), (1e12, 2), (math.inf, 2)]:
+        options: dict[str, Any] = {"limit": limit}
+        assert len(list(client.scan("{float}", **options))) == expected
+        assert client.transact(partial(lambda given, tx: len(list(tx.scan("{float}", **given))), options)) == expected
 
 
 def test_a_client_of_another_event_loop_says_so(cluster: Cluster) -> None:

@@ -30,11 +30,11 @@ from ._types import (
     Put,
     TxnResult,
     check_fence,
-    check_limit,
     routing_key,
     seconds,
     to_bytes,
     to_keys,
+    to_limit,
     to_version,
     token_of,
     ttl_ms,
@@ -113,7 +113,7 @@ class Keys:
 
         The bounds are whole keys, and `start` is the lower one even with `reverse`.
         """
-        check_limit(limit)
+        limit = to_limit(limit)
         request = pb.ScanRequest(range=_range(prefix, start, end, reverse), delimiter=to_bytes("delimiter", delimiter))
         request.reverse, request.unordered, request.keys_only = reverse, unordered, keys_only
         while limit != 0:

@@ -24,7 +24,7 @@ class _Token:
         self._cluster = cluster
         self._text = text
         self._is_released = False
-        cluster.resources.add(self.release)
+        cluster.snapshots.add(self.release)
 
     def header(self) -> pb.RequestHeader:
         self._cluster.check_open()
@@ -46,7 +46,7 @@ class _Token:
         except Error as error:
             logging.getLogger("annulus").warning("failed to release a snapshot, which will expire: %s", error)
         finally:
-            self._cluster.resources.discard(self.release)
+            self._cluster.snapshots.discard(self.release)
 
 
 class _Reader(Keys):
@@ -55,7 +55,7 @@ class _Reader(Keys):
     def __init__(self, client: Keys, token: _Token) -> None:
         super().__init__(client._cluster, client._writers)
         self.token = token
-        self._cluster.when_dropped(self, token.release)
+        self.finalizer = self._cluster.when_dropped(self, token.release)
 
     def _header(self, consistency: Consistency | None) -> pb.RequestHeader:
         return self.token.header()
@@ -117,6 +117,7 @@ class Snapshot:
 
     async def close(self) -> None:
         """Releases the snapshot. If this fails, it logs a warning, and the snapshot expires."""
+        self._reader.finalizer.detach()
         await self._reader.token.release()
 
     async def __aenter__(self) -> "Snapshot":

@@ -23,7 +23,7 @@ from ._queues import Turn
 from ._ranges import Range
 from ._runtime import now
 from ._txn import change, failed_guard
-from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, check_limit, to_bytes, to_keys
+from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, to_bytes, to_keys, to_limit
 
 if TYPE_CHECKING:
     from ._keys import Keys
@@ -95,7 +95,7 @@ class Transaction:
         each stored key in it, counts as one of its 1,000 reads.
         """
         with self._using():
-            check_limit(limit)
+            limit = to_limit(limit)
             keys = Range.of(prefix, start, end, reverse)
         limit = _NO_LIMIT if limit is None else min(limit, _NO_LIMIT)
         while True:

@@ -190,9 +190,15 @@ def check_integer(name: str, number: int | None, low: int, high: float = math.in
         raise invalid(name, f"must be {bound}, got {number}")
 
 
-def check_limit(limit: int | None) -> None:
-    if limit != math.inf:
-        check_integer("limit", limit, 0)
+def to_limit(limit: int | None) -> int | None:
+    """Also accepts floats such as `1e6` and `math.inf`."""
+    number: object = limit
+    if number == math.inf:
+        return None
+    if isinstance(number, float) and number.is_integer():
+        limit = int(number)
+    check_integer("limit", limit, 0)
+    return limit
 
 
 def to_version(version: int | None) -> int | None:

@@ -181,7 +181,7 @@ class Client(Keys):
     async def _close(self) -> None:
         self._cluster.closes_at = now() + min(self._cluster.timeout, _CLOSE_TIMEOUT_S)
         try:
-            for close in self._cluster.resources.copy():
+            for close in [*self._cluster.resources, *self._cluster.snapshots]:
                 await close()
             await self._writers.close()
         finally:
