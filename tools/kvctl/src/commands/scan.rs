@@ -187,14 +187,22 @@ pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
     let ttl = Duration::from_millis(MAX_SNAPSHOT_TTL_MS);
     // An interrupted scan must not leave its snapshot open for that long.
     let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP])?;
-    let snapshot = stored.client.snapshot().ttl(ttl).deadline(context.limit).await?;
+    let mut interrupted = async || {
+        Ok(Answer { code: code_of_signal(signals.next().await.as_raw()), ..Answer::default() })
+    };
+    let snapshot = tokio::select! {
+        answer = interrupted() => return answer,
+        opened = stored.client.snapshot().ttl(ttl).deadline(context.limit) => opened?,
+    };
     let printed = tokio::select! {
-        signal = signals.next() => Ok(Answer { code: code_of_signal(signal.as_raw()), ..Answer::default() }),
+        answer = interrupted() => answer,
         printed = print(context, args, snapshot.scan(range).delimiter(delimiter), &stored) => printed,
     };
-    // The listing does not depend on this, and a snapshot that stays open expires.
-    let _ = snapshot.close().await;
-    printed
+    tokio::select! {
+        answer = interrupted() => answer,
+        // The listing does not depend on this, and a snapshot that stays open expires.
+        _ = snapshot.close() => printed,
+    }
 }
 
 async fn print(
