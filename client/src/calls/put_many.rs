@@ -95,7 +95,8 @@ impl PutMany<'_> {
         Self { ttl: Some(ttl), ..self }
     }
 
-    /// Sets the deadline of each put, including retries. Capped at 60 s.
+    /// Sets the deadline of each put, including retries. Capped at 60 s. A put that ends unapplied because of the load
+    /// starts again if other entries were written meanwhile.
     pub fn deadline(self, deadline: Duration) -> Self {
         Self { deadline: Some(deadline), ..self }
     }
