@@ -5,6 +5,7 @@
 //! - [`set`]: elements that several clients add to separate keys or shared lists are neither lost nor duplicated.
 //! - [`counter`]: every counter value lies between the acknowledged and the invoked increments.
 //! - [`bank`]: transfers between accounts in one shard conserve the total balance.
+//! - [`snapshots`]: snapshots across shards are strictly serializable, and never change.
 //! - [`modes`]: `session`, `bounded` and `any` reads keep their guarantees.
 //! - [`watch`]: watchers receive every change exactly once and in order.
 //! - [`lease`]: leases do not end early, and their keys disappear.
@@ -28,6 +29,7 @@ pub mod linearizable;
 pub mod lock;
 pub mod modes;
 pub mod set;
+pub mod snapshots;
 pub mod transfer;
 pub mod watch;
 

@@ -192,6 +192,10 @@ fn reply_of(ask: &Ask, response: &Response<Bytes>) -> Result<Result<Reply, Error
     let kind = match (status, json["kind"].as_str()) {
         (404, Some("NotFound")) if ask.method == Method::GET => return Ok(Ok(Reply::default())),
         (409, Some("Locked")) => return Ok(Ok(Reply { body, version: 0 })),
+        (410, _) => annulus_types::Error::snapshot_ended("status 410").kind,
+        (429, Some("Overloaded")) if ask.path.starts_with("snapshot") => {
+            annulus_types::Error::overloaded_at(annulus_types::SNAPSHOTS, 0).kind
+        }
         (412, Some("PreconditionFailed")) => ErrorKind::PreconditionFailed { current: None },
         (408 | 429 | 500 | 503 | 504 | 507, Some(kind)) => {
             ErrorKind::NotReady { reason: kind.to_owned() }

@@ -3,7 +3,7 @@
 //! - This file: SIGKILL of one node or all nodes, SIGTERM and SIGSTOP.
 //! - `nemesis/partition.rs`: network partitions and delays at the proxy.
 //! - `nemesis/moves.rs`: operator commands that move replicas and leadership.
-//! - `nemesis/split.rs` and `nemesis/backup.rs`: splits and backups, which both pause writes.
+//! - `nemesis/split.rs`, `nemesis/merge.rs` and `nemesis/backup.rs`: splits, merges and backups, which pause writes.
 //! - `nemesis/corrupt.rs`: flipped bits in the tables of running nodes.
 //! - `nemesis/overload.rs`: a flood of writes to nodes that are short of CPU time.
 //!
@@ -20,6 +20,7 @@
 
 mod backup;
 mod corrupt;
+mod merge;
 mod moves;
 mod overload;
 mod partition;
@@ -63,6 +64,8 @@ pub enum Nemesis {
     Weight,
     /// Makes the manager split a group.
     Split,
+    /// Makes the manager split a group, and then merge two.
+    Merge,
     /// Takes and checks backups.
     Backup,
     /// Flips bits in the engine tables of several running nodes.
@@ -73,7 +76,7 @@ pub enum Nemesis {
 
 impl Nemesis {
     /// Every nemesis with its command-line name.
-    pub const NAMES: [(&'static str, Self); 16] = [
+    pub const NAMES: [(&'static str, Self); 17] = [
         ("none", Self::None),
         ("kill", Self::Kill),
         ("kill-all", Self::KillAll),
@@ -87,6 +90,7 @@ impl Nemesis {
         ("add-node", Self::AddNode),
         ("weight", Self::Weight),
         ("split", Self::Split),
+        ("merge", Self::Merge),
         ("backup", Self::Backup),
         ("corrupt", Self::Corrupt),
         ("overload", Self::Overload),
@@ -213,6 +217,7 @@ pub(crate) async fn inject(
         Nemesis::AddNode => Box::pin(moves::add_node(context)).await?,
         Nemesis::Weight => Box::pin(moves::weight(context)).await?,
         Nemesis::Split => Box::pin(split::step(context)).await?,
+        Nemesis::Merge => Box::pin(merge::step(context)).await?,
         Nemesis::Backup => Box::pin(backup::step(context)).await?,
         Nemesis::Corrupt => Box::pin(corrupt::step(context)).await?,
         Nemesis::Overload => Box::pin(overload::step(context)).await?,

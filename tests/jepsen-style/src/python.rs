@@ -203,6 +203,7 @@ fn error_of(class: &str, message: String) -> Error {
     Error::refused(match class {
         "OutcomeUnknown" => return Error::unknown(ErrorKind::OutcomeUnknown),
         "LeaseEnded" => return annulus_types::Error::lease_ended().into(),
+        "SnapshotEnded" => return annulus_types::Error::snapshot_ended(&message).into(),
         "PreconditionFailed" | "OutOfBounds" | "LockBusy" => {
             ErrorKind::PreconditionFailed { current: None }
         }

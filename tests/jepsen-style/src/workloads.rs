@@ -3,7 +3,7 @@
 //! - [`register`]: reads, writes, deletes and compare-and-swaps of shared keys, with some reads at followers.
 //! - [`set`]: elements added to separate keys and to shared lists.
 //! - [`counter`]: increments of shared counters.
-//! - [`bank`]: transfers between accounts, as atomic batches.
+//! - [`bank`]: transfers between accounts, as atomic batches. A run adds [`snapshots`] to it.
 //! - [`modes`]: `session`, `bounded` and `any` reads of keys with one writer each.
 //! - [`watch`], [`lease`], [`lock`] and [`append`]: the coordination features. The simulation runs these too.
 //! - [`transfer`], [`cycle`] and [`booking`]: transactions across tags, which the simulation also runs.
@@ -30,6 +30,8 @@ pub mod modes;
 pub(crate) mod paced;
 pub mod register;
 pub mod set;
+pub mod snapshots;
+pub(crate) mod together;
 pub mod transfer;
 pub mod watch;
 

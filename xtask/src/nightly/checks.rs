@@ -184,6 +184,12 @@ const TABLE: &[Check<&str>] = &[
     check("sim-merges", "BUILT/release/annulus-sim --merge-cases all").after(SIM),
     check("sim-overload", "BUILT/release/annulus-sim --overload --seeds 0..20").after(SIM),
     check("sim-voters", "BUILT/release/annulus-sim --voters 5 --seeds 100..105").after(SIM),
+    check("snapshots", "HARNESS run --workload bank --nemesis kill,partition,merge,moves --seconds 120 \
+                        --think-ms 20 --min-snapshots 10"),
+    check("snapshots-forwarded", "HARNESS run --via forwarded --workload bank --nemesis kill,partition,merge,moves \
+                                  --seconds 120 --think-ms 20 --min-snapshots 10"),
+    check("snapshots-http", "HARNESS run --via http --workload bank,register --nemesis kill,partition,merge,moves \
+                             --seconds 120 --think-ms 20 --min-snapshots 10"),
     check("stuck", "HARNESS stuck --times 1 --program DYNAMIC").with("cc"),
     check("sweeps", "env ANNULUS_SWEEP_SEEDS=20 ANNULUS_TABLES=2000 cargo test --locked -p annulus-engine --lib")
         .after(Build::Cargo("test --locked -p annulus-engine --lib --no-run")),

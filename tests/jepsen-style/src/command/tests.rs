@@ -31,7 +31,7 @@ fn definition_is_consistent_and_every_command_has_its_own_help() {
 }
 
 #[test]
-fn campaign_has_every_workload_and_fault_but_overload_and_run_has_one_of_each() {
+fn campaign_has_every_workload_and_fault_but_two_and_run_has_one_of_each() {
     let campaign = options("campaign --program BINARY --minutes 0.5");
     assert_eq!(
         (campaign.workloads.len(), campaign.length),
@@ -40,7 +40,7 @@ fn campaign_has_every_workload_and_fault_but_overload_and_run_has_one_of_each() 
     let Target::Local(local) = campaign.target else { panic!("expected a local cluster") };
     for (name, nemesis) in Nemesis::NAMES {
         let is_available = cfg!(target_os = "linux") || !nemesis.needs_proxy();
-        let is_default = !matches!(nemesis, Nemesis::None | Nemesis::Overload);
+        let is_default = !matches!(nemesis, Nemesis::None | Nemesis::Merge | Nemesis::Overload);
         assert_eq!(local.nemeses.contains(&nemesis), is_available && is_default, "{name}");
     }
     for command in ["run", "registers"] {
@@ -79,7 +79,7 @@ fn http_runs_the_workloads_that_it_supports() {
     let workloads = |line| options(&format!("{line} --via http --program BINARY")).workloads;
     assert_eq!(workloads("run"), [Kind::Register]);
     assert_eq!(workloads("run --workload lock"), [Kind::Lock]);
-    assert_eq!(workloads("campaign").len(), 5);
+    assert_eq!(workloads("campaign").len(), 6);
 }
 
 #[test]
@@ -131,7 +131,8 @@ fn errors_name_the_flag_and_the_remedy() {
         ("run --via python --clients 65", "at most 64"),
         ("run --via redis --workload bank,lock", "bank and transfer; got lock"),
         ("run --via redis --endpoints a:1", "local cluster"),
-        ("run --via http --workload register,bank", "lock and transfer; got bank"),
+        ("run --via http --workload register,set", "lock and transfer; got set"),
+        ("run --via redis --workload bank --min-snapshots 1", "need the workload bank"),
         ("run --via http --endpoints a:1", "local cluster"),
         ("run --secnds 1", "--secnds"),
         ("run --prefix a/", "--endpoints"),

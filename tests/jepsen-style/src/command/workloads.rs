@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use annulus_client::{Client, ClientTls};
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::error::ErrorKind;
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::{Map, json};
@@ -22,7 +22,7 @@ Workloads:
   register  Reads, writes and compare-and-swaps are linearizable
   set       No acknowledged write is lost
   counter   Increments apply exactly once
-  bank      Batches are atomic, and a multi-get reads one state of a shard
+  bank      Batches are atomic, a multi-get reads one state of a shard, and a snapshot one of all shards
   modes     Session, bounded and `any` reads keep their guarantees
   watch     Watchers receive every change once and in order
   lease     Leases do not end early, and their keys disappear
@@ -39,10 +39,11 @@ Faults:
   delay                      Slow links between nodes, on Linux
   drain, weight, add-node    Replica moves; `moves` is all three
   split                      A group is split
+  merge                      A group is split, and then two are merged
   backup                     Backups, in which the accounts of `transfer` must add up
   corrupt                    Flipped bits in the tables of two or three running nodes, in different groups
   overload                   A flood of writes to nodes that are short of CPU time, until they refuse some
-  all, none                  Every fault except `overload`, or no fault
+  all, none                  Every fault except `merge` and `overload`, or no fault
 
 Examples:
   annulus-harness campaign --minutes 10
@@ -53,7 +54,7 @@ Examples:
   annulus-harness run --endpoints db-1:7400,db-2:7400 --prefix test/ --ca ca.pem --token-file test.token";
 
 /// The node is added early, so that later faults have replicas to move. `overload` is left out, because nodes of
-/// release 0.1.7 and older refuse no writes, which would fail the run.
+/// release 0.1.7 and older refuse no writes, which would fail the run. So is `merge`, which they lack too.
 const CAMPAIGN_FAULTS: &str = "kill,halves,split,pause,add-node,one-way,backup,stop,delay,drain,isolate,corrupt,\
     kill-all,weight";
 const MAX_SECONDS: u64 = 7 * 24 * 60 * 60;
@@ -79,7 +80,7 @@ enum ViaName {
     Python,
     /// Two Redis gateways, for register, counter and transfer; bank runs transfer
     Redis,
-    /// The nodes' HTTP API, for register, counter, watch, lock and transfer
+    /// The nodes' HTTP API, for register, counter, bank, watch, lock and transfer
     Http,
 }
 
@@ -114,6 +115,12 @@ pub(super) struct RunArgs {
     /// fault by this time, or by 30 s if that is more
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = value_parser!(u64).range(1..=MAX_SECONDS))]
     recovery_seconds: u64,
+    /// Fail the run unless `bank` has checked this many snapshots
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    min_snapshots: u64,
+    /// Make `bank` use plain scans instead of snapshots, to show that its check then fails
+    #[arg(long)]
+    plain_scans: bool,
     /// Seed for keys, operations and fault targets
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
@@ -175,6 +182,11 @@ impl RunArgs {
         if self.via == ViaName::Http {
             workloads = http_workloads(&workloads).map_err(usage)?;
         }
+        if (self.min_snapshots > 0 || self.plain_scans) && !workloads.contains(&Kind::Bank) {
+            let message =
+                "--min-snapshots and --plain-scans need the workload bank, without --via redis";
+            return Err(usage(anyhow!(message)).into());
+        }
         let target = if self.endpoints.is_empty() {
             let faults = Nemesis::parse_list(if is_campaign { CAMPAIGN_FAULTS } else { "kill" });
             let mut faults = faults.unwrap_or_default();
@@ -208,6 +220,8 @@ impl RunArgs {
                 deadline: Duration::from_secs(5),
                 max_pause: Duration::from_millis(self.think_ms.unwrap_or(0).max(30)),
             },
+            min_snapshots: self.min_snapshots,
+            has_plain_scans: self.plain_scans,
             think: Duration::from_millis(self.think_ms.unwrap_or(if is_mixed { 20 } else { 0 })),
             length: Duration::from_secs(seconds),
             recovery: Duration::from_secs(self.recovery_seconds),
@@ -300,13 +314,14 @@ fn redis_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
 
 /// Returns the workloads to run over HTTP.
 fn http_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
-    let supported = [Kind::Register, Kind::Counter, Kind::Watch, Kind::Lock, Kind::Transfer];
+    let supported =
+        [Kind::Register, Kind::Counter, Kind::Bank, Kind::Watch, Kind::Lock, Kind::Transfer];
     if requested == all_workloads() {
         return Ok(supported.into());
     }
     if let Some(other) = requested.iter().find(|kind| !supported.contains(kind)) {
         bail!(
-            "--via http supports the workloads register, counter, watch, lock and transfer; got {}",
+            "--via http supports the workloads register, counter, bank, watch, lock and transfer; got {}",
             other.name()
         );
     }

@@ -43,6 +43,24 @@ impl HttpClient {
         self.write_once(Ask::new(Method::POST, "txn?results&".to_owned(), body)).await
     }
 
+    /// Returns the token. It is never repeated, because a snapshot whose answer was thrown away would stay open.
+    pub(crate) async fn open_snapshot(&self) -> Result<String, Error> {
+        let opened =
+            self.call(&Ask::new(Method::POST, "snapshot?".to_owned(), String::new())).await?;
+        let json: Value = serde_json::from_slice(&opened.body).unwrap_or_default();
+        Ok(json["snapshot"].as_str().unwrap_or_default().to_owned())
+    }
+
+    pub(crate) async fn close_snapshot(&self, token: &str) -> Result<(), Error> {
+        let ask = Ask::new(Method::DELETE, format!("snapshot?snapshot={token}&"), String::new());
+        self.call(&ask).await.map(drop)
+    }
+
+    /// Returns the JSON of one page of a listing.
+    pub(crate) async fn list(&self, query: &str) -> Result<Value, Error> {
+        self.repeat(Ask::new(Method::GET, format!("kv?{query}&"), String::new())).await
+    }
+
     /// Polls a watch for at most `wait`.
     pub(crate) async fn poll(&self, watch: &Value, wait: Duration) -> Result<Value, Error> {
         let ask = Ask::new(Method::POST, "watch?".to_owned(), watch.to_string());
@@ -71,7 +89,7 @@ impl HttpClient {
         self.repeat(ask).await
     }
 
-    /// Returns the JSON of the answer. A failure is unknown, unless it is a failed condition.
+    /// Returns the JSON of the answer. A failure is unknown, unless it is a failed condition or an ended snapshot.
     async fn repeat(&self, ask: Ask) -> Result<Value, Error> {
         let deadline = Instant::now() + self.deadline;
         loop {
@@ -80,6 +98,7 @@ impl HttpClient {
                 Err(error) if matches!(error.kind, ErrorKind::PreconditionFailed { .. }) => {
                     Err(error)
                 }
+                Err(error) if error.is_snapshot_ended() => Err(error),
                 Err(error) if Instant::now() >= deadline => return Err(Error::unknown(error.kind)),
                 Err(_) => {
                     sleep(RECONNECT_PAUSE).await;

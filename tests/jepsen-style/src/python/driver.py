@@ -138,6 +138,12 @@ async def transact(client: Any, body: str, keys: list[str], **arguments: Any) ->
     return await invoke(lambda: client.transact(asynchronous if IS_ASYNC else blocking))
 
 
+async def scan(reader: Any, **arguments: Any) -> list[annulus.Entry]:
+    if IS_ASYNC:
+        return [entry async for entry in reader.scan(**arguments)]
+    return await asyncio.to_thread(lambda: list(reader.scan(**arguments)))
+
+
 async def perform(target: Any, name: str, arguments: dict[str, Any]) -> Any:
     if name == "enter":
         return Block(target)
@@ -145,6 +151,10 @@ async def perform(target: Any, name: str, arguments: dict[str, Any]) -> Any:
         return await receive(target, **arguments)
     if name == "transact":
         return await transact(target, **arguments)
+    if name == "scan":
+        return await scan(target, **arguments)
+    if name == "snapshot" and not hasattr(target, name):
+        raise annulus.Error("this release of the package has no snapshots")
     member = getattr(target, name)
     if name == "connect" and "forwarding" not in inspect.signature(member).parameters:
         # Packages up to 0.1.3 always forward.

@@ -67,7 +67,7 @@ fn guarantee(workload: Kind) -> &'static str {
         Kind::Register => "Reads and writes are linearizable",
         Kind::Set => "Acknowledged writes are never lost",
         Kind::Counter => "Increments apply exactly once",
-        Kind::Bank => "Batches are atomic",
+        Kind::Bank => "Batches and snapshots are atomic",
         Kind::Modes => "Replica reads are as fresh as requested",
         Kind::Watch => "Watches miss no change",
         Kind::Lease => "Leases last as promised, and their keys disappear",

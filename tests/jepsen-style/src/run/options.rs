@@ -13,6 +13,10 @@ pub struct Options {
     pub via: Via,
     pub workloads: Vec<Kind>,
     pub shape: Shape,
+    /// `bank` is inconclusive if it has checked fewer snapshots.
+    pub min_snapshots: u64,
+    /// Whether `bank` uses plain scans instead of snapshots, which its checker must detect.
+    pub has_plain_scans: bool,
     /// The longest pause between two operations of the workloads that [`Shape::max_pause`] does not cover.
     pub think: Duration,
     /// Minimum duration of the workload.

@@ -16,10 +16,12 @@ use futures_util::future::join_all;
 
 use super::options::Options;
 use super::probes::Probes;
-use super::via::Callers;
+use super::via::{Callers, Via};
 use crate::client_tasks::ClientTasks;
 use crate::journal::Completion;
 use crate::report::{Check, Report, Verdict};
+use crate::workloads::snapshots::{SnapshotBug, Snapshots};
+use crate::workloads::together::Together;
 use crate::workloads::{ClientContext, Kind, Run, Workload, booking};
 
 pub(super) struct Session<'a> {
@@ -47,8 +49,7 @@ impl<'a> Session<'a> {
         let (clock, shape) = (Clock::simulated(1_000, 0), options.shape);
         let mut workloads = Vec::new();
         for kind in &options.workloads {
-            let sink = Box::new(BufWriter::new(history_file(&dir.join(kind.name()))?));
-            workloads.push((*kind, kind.begin(shape, clock.clone(), sink)));
+            workloads.push((*kind, begin(*kind, options, &clock, dir)?));
         }
         let run = Arc::new(Run::under(prefix, options.think));
         let random = Random::seeded(options.seed);
@@ -143,6 +144,24 @@ impl<'a> Session<'a> {
             report.checks.push(Check { workload: *kind, verdict: Verdict::from(checked), timings });
         }
     }
+}
+
+/// Creates a workload. `bank` gets its snapshots as a second part, which is the only one over HTTP.
+fn begin(kind: Kind, options: &Options, clock: &Clock, dir: &Path) -> Result<Box<dyn Workload>> {
+    let sink = |name: &str| anyhow::Ok(Box::new(BufWriter::new(history_file(&dir.join(name))?)));
+    if kind != Kind::Bank {
+        return Ok(kind.begin(options.shape, clock.clone(), sink(kind.name())?));
+    }
+    let mut snapshots =
+        Snapshots::new(clock.clone(), sink("bank-snapshots")?).requiring(options.min_snapshots);
+    if options.has_plain_scans {
+        snapshots = snapshots.with_bug(SnapshotBug::LiveData);
+    }
+    if matches!(options.via, Via::Http { .. }) {
+        return Ok(Box::new(snapshots));
+    }
+    let batches = kind.begin(options.shape, clock.clone(), sink(kind.name())?);
+    Ok(Box::new(Together(batches, Box::new(snapshots))))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]

@@ -14,6 +14,7 @@
 //!
 //! - No operation of any client fails or has an unknown outcome within its 5 s deadline.
 //! - No acknowledged write is lost, and the counters are exact.
+//! - Further clients read snapshots throughout. Each is correct or fails, and one succeeds at the end.
 //! - `kvctl verify` of both binaries finds no difference.
 //! - No node ever counts a broken link, or hands over because of one.
 //! - Every node received a leadership while the binaries were mixed. Otherwise the run proves nothing.
@@ -33,6 +34,7 @@
 mod finer;
 mod finish;
 mod grow;
+mod snapshots;
 mod transactions;
 
 use std::cell::{Cell, RefCell};
@@ -150,15 +152,18 @@ pub async fn run(options: &Options) -> Result<()> {
     on_cluster(old, "upgrade", Layout::default(), async |cluster| {
         let mut clients = Clients::start(cluster, options).await?;
         let (client, new) = (cluster.client().await?, Operator::new(program, cluster, Vec::new()));
+        let readers = Box::pin(snapshots::Readers::connect(cluster, options.seed.get())).await?;
         let steps = Box::pin(async {
             let was_raised = Box::pin(upgrade(cluster, options, &new, &clients)).await?;
             grow::split_and_balance(cluster, &client, &new, program).await?;
             clients.wait_for_progress().await?;
+            readers.finish().await?;
             clients.is_over.set(true);
             Ok(was_raised)
         });
         let counting = (0..OLD_CLIENTS).map(|number| clients.count_with_old_kvctl(number));
-        let (was_raised, _) = tokio::try_join!(steps, try_join_all(counting))?;
+        let reading = Box::pin(readers.run());
+        let (was_raised, ..) = tokio::try_join!(steps, try_join_all(counting), reading)?;
         clients.finish(&cluster.client().await?).await?;
         verify_replicas(&clients.old, &new).await?;
         if was_raised {
