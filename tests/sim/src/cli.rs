@@ -279,7 +279,7 @@ fn run_merge_cases(which: &str) -> Option<ExitCode> {
     Some(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Sums up the splits, merges, backups, quotas and balancing of several runs.
+/// Sums up the splits, merges, backups, snapshots, quotas and balancing of several runs.
 fn coverage(runs: &[Counts]) -> String {
     let sum = |count: fn(&Counts) -> u64| runs.iter().map(count).sum::<u64>();
     let splits = SplitCounts {
@@ -308,10 +308,13 @@ fn coverage(runs: &[Counts]) -> String {
         loads: sum(|run| run.balance.loads),
         under_faults: sum(|run| run.balance.under_faults),
     };
+    let snapshots = sum(|run| run.snapshots);
+    let with_snapshots = sum(|run| u64::from(run.snapshots > 0));
     let with_splits = sum(|run| u64::from(run.splits.total > 0));
     let with_merges = sum(|run| u64::from(run.merges.total > 0));
     format!(
-        "{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}, {quotas}, {balance}"
+        "{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}, \
+         {snapshots} snapshots in {with_snapshots} seeds, {quotas}, {balance}"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Runs the harness's watch, lease, lock, append, bank and transaction workloads under faults, and checks them.
+//! Runs the harness's watch, lease, lock, append, bank, snapshot and transaction workloads under faults, and checks them.
 //!
 //! Their histories go to the trace. A violation's rule is the name of its workload.
 
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, TxnError};
 use annulus_harness::workloads::lock::Locks;
+use annulus_harness::workloads::snapshots::Snapshots;
 use annulus_harness::workloads::{ClientContext, Kind, Run, Shape, Workload};
 use annulus_runtime::Random;
 use futures_util::StreamExt as _;
@@ -26,6 +27,7 @@ use crate::world::World;
 const KINDS: [Kind; 4] = [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Append];
 /// All three start after the setup of `Transfer`, which waits for the newest state machine version.
 const TRANSACTION_KINDS: [Kind; 3] = [Kind::Transfer, Kind::Cycle, Kind::Booking];
+const SNAPSHOT_RULE: &str = "R7 snapshots";
 const CLIENTS: u64 = 2;
 const KEYS: u64 = 8;
 /// Few enough that the transactions of two clients often conflict.
@@ -69,6 +71,7 @@ pub(crate) async fn run(world: &World, active: Duration, bug: Option<Bug>) {
             run_kinds(&KINDS, KEYS, &run),
             run_kinds(&[Kind::Bank], ACCOUNTS, &bank),
             run_kinds(&TRANSACTION_KINDS, TRANSACTION_KEYS, &run),
+            Box::pin(run_snapshots(world, &clients, &run)),
         )
     };
     let working = timeout(active + FINISH_TIMEOUT, Box::pin(working));
@@ -76,6 +79,15 @@ pub(crate) async fn run(world: &World, active: Duration, bug: Option<Bug>) {
         let detail = "a call of the harness's workloads hangs";
         world.violation(Violation::new("liveness", detail));
     }
+}
+
+/// Faults can leave a run without any snapshot, so this counts the checked ones instead of requiring some.
+async fn run_snapshots(world: &World, clients: &[Client], run: &Arc<Run>) {
+    let sink = Box::new(TraceSink { trace: world.trace.clone(), name: "snapshots" });
+    let snapshots = Snapshots::new(world.clock.clone(), sink);
+    let workloads: [Named; 1] = [(SNAPSHOT_RULE, Box::new(snapshots.clone()))];
+    Box::pin(run_and_check(world, &workloads, shape_of(world, ACCOUNTS), clients, run)).await;
+    world.seen.lock().counts.snapshots += snapshots.summary().map_or(0, |summary| summary.checked);
 }
 
 /// Runs the workloads that read at followers, in every mode.

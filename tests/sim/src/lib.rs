@@ -3,11 +3,11 @@
 //! The production node and client code runs on simulated disks, networks, clocks and random numbers. One or three nodes
 //! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
 //! one node is drained, one is wiped and rejoins, and the manager is replaced. Groups merge before the first join and
-//! after the drain. Meanwhile clients, scans, backups, watches, leases, locks and transactions run, processes are
-//! killed or paused, power and syncs fail, and links are partitioned or delayed. Disks fill up and wall clocks jump.
-//! Half of the seeds corrupt engines or logs instead of wiping a node. Half of the clients route their calls, and the
-//! others let any node forward them. Three of four seeds also change quotas and run a cache. One in six has
-//! large and hot tags, which the manager balances.
+//! after the drain. Meanwhile clients, scans, snapshots, backups, watches, leases, locks and transactions run,
+//! processes are killed or paused, power and syncs fail, and links are partitioned or delayed. Disks fill up and
+//! wall clocks jump. Half of the seeds corrupt engines or logs instead of wiping a node. Half of the clients route
+//! their calls, and the others let any node forward them. Three of four seeds also change quotas and run a cache. One
+//! in six has large and hot tags, which the manager balances.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //! With `--overload`, slow syncs and a flood of writes also make the leaders refuse calls.
@@ -222,6 +222,8 @@ pub struct Counts {
     pub fenced_commits: u64,
     /// Moves completed by the manager.
     pub moves: u64,
+    /// Snapshots that were read completely and checked.
+    pub snapshots: u64,
     pub scans: ScanCounts,
     pub splits: SplitCounts,
     pub merges: MergeCounts,
@@ -315,6 +317,7 @@ impl fmt::Display for Report {
             corruptions,
             fenced_commits,
             moves,
+            snapshots,
             scans,
             splits,
             merges,
@@ -329,7 +332,7 @@ impl fmt::Display for Report {
             f,
             "seed {}: {verdict}, {answered} answered, {failed} failed, {unknown} unknown, \
              {faults} faults, {corruptions} corruptions, {fenced_commits} fenced commits, \
-             {moves} moves, {completed} scans \
+             {moves} moves, {snapshots} snapshots, {completed} scans \
              ({during_kills} during kills, {during_moves} during moves, {retried_pages} pages retried), \
              {splits}, {merges}, {backups}, {quotas}, {balance}, {} simulated ms",
             self.options.seed,

@@ -5,6 +5,7 @@ mod cluster;
 mod reachability;
 mod slow_clients;
 mod slow_peers;
+mod snapshots;
 mod transactions;
 mod wan;
 mod watches;

@@ -63,6 +63,7 @@ fn short_runs_under_faults_violate_no_invariant() {
     let (mut has_disrupted_scans, mut has_disrupted_split, mut was_corrupted) =
         (false, false, false);
     let (mut has_fenced, mut has_counted) = (false, false);
+    let mut has_snapshot = false;
     // Timing decides which seeds have these overlaps, so the test runs as many as it needs.
     for seed in [1, 7, 4, 5, 8, 2, 3, 6, 9] {
         let report = passed(&Options { active: Duration::from_secs(4), ..Options::new(seed) });
@@ -74,14 +75,15 @@ fn short_runs_under_faults_violate_no_invariant() {
         was_corrupted |= report.counts.corruptions > 0;
         has_fenced |= report.counts.fenced_commits > 0;
         has_counted |= report.counts.quotas.kept > 0;
-        if has_disrupted_scans && has_disrupted_split && was_corrupted && has_fenced && has_counted
-        {
+        has_snapshot |= report.counts.snapshots > 0;
+        let has_faults = has_disrupted_scans && has_disrupted_split && was_corrupted;
+        if has_faults && has_fenced && has_counted && has_snapshot {
             return;
         }
     }
     panic!(
         "scans: {has_disrupted_scans}, split: {has_disrupted_split}, \
-         corruption: {was_corrupted}, fence: {has_fenced}, usage: {has_counted}"
+         corruption: {was_corrupted}, fence: {has_fenced}, usage: {has_counted}, snapshot: {has_snapshot}"
     );
 }
 

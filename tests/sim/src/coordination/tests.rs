@@ -1,7 +1,8 @@
-//! The checkers of the transaction workloads pass on a busy cluster, and fail there if their clients have a bug.
+//! The checkers of transactions and snapshots pass on a busy cluster, and fail there if their clients have a bug.
 
 use annulus_harness::workloads::booking::Bookings;
 use annulus_harness::workloads::cycle::{CycleBug, Cycles};
+use annulus_harness::workloads::snapshots::SnapshotBug;
 use annulus_harness::workloads::transfer::{TransferBug, Transfers};
 use annulus_runtime::Clock;
 
@@ -82,4 +83,23 @@ fn cycle_checker_detects_missing_guards_and_a_torn_read() {
             Cycles::new(clock, sink).with_bug(bug)
         });
     }
+}
+
+#[test]
+fn correct_snapshots_pass() {
+    assert_finds(120, &[], |clock, sink| Snapshots::new(clock, sink).requiring(1));
+}
+
+#[test]
+fn snapshot_checker_detects_plain_scans() {
+    assert_finds(120, &["has a total of", "changed from", "had not yet sent"], |clock, sink| {
+        Snapshots::new(clock, sink).with_bug(SnapshotBug::LiveData)
+    });
+}
+
+#[test]
+fn snapshot_checker_detects_a_cut_that_is_older_than_its_call() {
+    assert_finds(120, &["had completed"], |clock, sink| {
+        Snapshots::new(clock, sink).with_bug(SnapshotBug::EarlyCut)
+    });
 }

@@ -2,7 +2,7 @@
 
 mod bank;
 mod contention;
-mod splittable;
+pub(super) mod splittable;
 mod steps;
 mod turns;
 
