@@ -1,4 +1,4 @@
-//! Runs the harness's watch, lease, lock, append, bank, snapshot and transaction workloads under faults, and checks them.
+//! Runs the harness's watch, lease, lock, append, bank, snapshot and transaction workloads under faults.
 //!
 //! Their histories go to the trace. A violation's rule is the name of its workload.
 

@@ -90,9 +90,12 @@ fn short_runs_under_faults_violate_no_invariant() {
 #[test]
 fn scan_checker_detects_an_engine_that_skips_the_first_key_of_a_range() {
     let active = Duration::from_secs(SECONDS);
-    let options = Options { active, bug: Some(Bug::ScanSkipsStart), ..Options::new(7) };
-    let violations = run(&options).expect("the simulation runs").violations;
-    assert!(!violations.is_empty(), "the planted bug was not detected");
+    // Timing decides whether a scan of a short run starts at a key that exists.
+    let mut runs = (7..16).map(|seed| {
+        let options = Options { active, bug: Some(Bug::ScanSkipsStart), ..Options::new(seed) };
+        run(&options).expect("the simulation runs").violations
+    });
+    let violations = runs.find(|found| !found.is_empty()).expect("the planted bug is detected");
     for Violation { rule, detail } in violations {
         assert!(rule.starts_with("scans") && detail.contains("is missing"), "{rule}: {detail}");
     }
