@@ -10,12 +10,12 @@ use std::time::Instant;
 
 use ::fjall::{AbstractTree as _, Snapshot};
 use bytes::Bytes;
-use lsm_tree::{Slice, Table};
+use lsm_tree::Slice;
 
 use super::buffer::merge;
 use super::export::overlapping;
 use super::gaps::{Gaps, SLOW_STEP};
-use super::sparse::Probe;
+use super::sparse::{Probe, has_small_blocks};
 use super::writer::{Latest, Shared};
 use super::{stored, value_of};
 use crate::common::{LastChanges, directed, ordered};
@@ -23,8 +23,6 @@ use crate::{EngineError, Reader, Rows};
 
 /// A scan merges this many ranges.
 const PREFETCHED_RANGES: usize = 8;
-/// Tables with larger blocks are not prefetched, because the blocks would not stay cached until they are used.
-const MAX_PREFETCHED_BLOCK_BYTES: u64 = 64 * 1024;
 /// Four slices and their shard's metadata. A reader of fewer ranges gains too little from a probe.
 const MIN_PROBED_RANGES: usize = 6;
 
@@ -81,6 +79,7 @@ impl<'a> FjallReader<'a> {
             let keys = Slice::from(&range.start[..])..Slice::from(&range.end[..]);
             for run in version.iter_levels().flat_map(|level| level.iter()) {
                 let first = directed(overlapping(run, range).iter(), reverse).next();
+                // A large block would not stay cached until it is used.
                 if let Some(table) = first.filter(|table| has_small_blocks(table)) {
                     seeks.push((table.clone(), keys.clone()));
                 }
@@ -93,10 +92,6 @@ impl<'a> FjallReader<'a> {
             Ok(None)
         });
     }
-}
-
-pub(super) fn has_small_blocks(table: &Table) -> bool {
-    table.metadata.file_size <= table.metadata.data_block_count * MAX_PREFETCHED_BLOCK_BYTES
 }
 
 impl Reader for FjallReader<'_> {

@@ -19,9 +19,9 @@ use lsm_tree::{AbstractTree as _, Memtable, Slice, Table, TableId};
 use parking_lot::Mutex;
 
 use super::export::{memtable_rows, overlapping};
-use super::reader::has_small_blocks;
 use super::writer::{Latest, Shared};
 
+const MAX_SMALL_BLOCK_BYTES: u64 = 64 * 1024;
 /// All spans are forgotten once they take this much memory.
 const MAX_SPAN_BYTES: usize = 1024 * 1024;
 const SPAN_OVERHEAD_BYTES: usize = 96;
@@ -115,6 +115,10 @@ impl<'a> Probe<'a> {
         }
         lacks_rows(self.spans, table, range)
     }
+}
+
+pub(super) fn has_small_blocks(table: &Table) -> bool {
+    table.metadata.file_size <= table.metadata.data_block_count * MAX_SMALL_BLOCK_BYTES
 }
 
 /// Whether a table with large blocks certainly has no row in `range`.

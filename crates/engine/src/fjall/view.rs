@@ -16,8 +16,7 @@ use lsm_tree::{AbstractTree as _, InternalValue, Memtable, SeqNo, Table, Tree};
 
 use super::buffer::{CHANGE_OVERHEAD_BYTES, merge, merged};
 use super::export::{ExportTables, overlapping, visible_rows};
-use super::reader::has_small_blocks;
-use super::sparse::lacks_rows;
+use super::sparse::{has_small_blocks, lacks_rows};
 use super::writer::Shared;
 use super::{is_environmental, read_failed};
 use crate::common::{LastChanges, READ, directed, intersect};
