@@ -24,6 +24,9 @@ use crate::support::{
     channel, connect, kvctl, kvctl_command, signal, start_with_shards, with_default_signals,
 };
 
+/// Longer than any wait, so that only a close can end a snapshot in time.
+const MAX_TTL: Duration = Duration::from_secs(300);
+
 type Model = BTreeMap<Bytes, Bytes>;
 
 async fn start(nodes: u16, engine: &str) -> (Cluster, Client, Model) {
@@ -78,7 +81,7 @@ async fn wait_for_no_cuts(cluster: &Cluster) {
 async fn snapshot_keeps_its_state_on_every_engine_until_it_ends() {
     for engine in ["fjall", "sled", "memory"] {
         let (cluster, client, model) = start(1, engine).await;
-        let snapshot = client.snapshot().ttl(READY).await.unwrap();
+        let snapshot = client.snapshot().ttl(MAX_TTL).await.unwrap();
         change_everything(&client).await;
         assert_reads(&snapshot, &model).await;
 
@@ -96,8 +99,8 @@ async fn snapshot_is_served_on_every_way_in_and_ends_with_its_node() {
     let forwarding = Box::pin(builder.forwarding().connect()).await.unwrap();
     let curl = Curl { addr: cluster.http(3), tls: None };
     let (direct, forwarded, opened) = tokio::join!(
-        client.snapshot().ttl(READY).into_future(),
-        forwarding.snapshot().ttl(READY).into_future(),
+        client.snapshot().ttl(MAX_TTL).into_future(),
+        forwarding.snapshot().ttl(MAX_TTL).into_future(),
         curl.call("POST", "snapshot?ttl=5m", "", b""),
     );
     let (direct, forwarded) = (direct.unwrap(), forwarded.unwrap());
@@ -113,6 +116,17 @@ async fn snapshot_is_served_on_every_way_in_and_ends_with_its_node() {
     assert_eq!((listed.json()[0]["key"].as_str(), listed.stderr.as_str()), (Some("k/10"), ""));
     kvctl(&cluster, "scan --snapshot --consistency ap").await.assert(2, "cannot be used with");
     forwarded.close().await.unwrap();
+
+    let missed = client.snapshot().ttl(MAX_TTL).await.unwrap();
+    let paused = missed.get("k/30").await.unwrap().receipt.node.0 as u16;
+    cluster.pause(paused).unwrap();
+    missed.close().await.unwrap();
+    cluster.resume(paused).unwrap();
+    let has_closed =
+        || async { cluster.metric(paused, "annulus_snapshot_cuts").await.unwrap() <= 1 };
+    wait_until("the node that was paused has closed the snapshot", READY, has_closed)
+        .await
+        .unwrap();
 
     let keeper = direct.get("k/30").await.unwrap().receipt.node.0 as u16;
     cluster.kill(keeper).unwrap();

@@ -4,11 +4,12 @@
 //! - `copies` is one node's part: its holds, and the files that it keeps until they are released or abandoned.
 //! - `pages` turns the rows of those files into replies.
 //! - `peers` reaches the other nodes.
-//! - `snapshots` queues and paces the cuts for clients' snapshots.
+//! - `snapshots` queues and paces the cuts for clients' snapshots, and `closing` ends them.
 //!
 //! Every request names the node that it is for, and any other node relays it. One reachable node is therefore enough.
 //! The manager takes no part. The first node checks the caller's rights, and relays with its own.
 
+mod closing;
 mod coordinator;
 mod copies;
 mod pages;
@@ -56,6 +57,7 @@ pub struct BackupService {
     copies: Arc<Copies>,
     peers: Arc<Peers>,
     snapshots: Arc<snapshots::Queue>,
+    missed_closes: Arc<closing::Missed>,
     on_stored: Arc<dyn Fn() + Send + Sync>,
     on_log_report: Arc<dyn Fn(v1::BackupLogReport) + Send + Sync>,
 }
@@ -76,6 +78,7 @@ impl BackupService {
             copies,
             peers: Arc::new(Peers::new(dial)),
             snapshots: Arc::new(snapshots::Queue::new()),
+            missed_closes: Arc::default(),
             on_stored: Arc::new(on_stored),
             on_log_report: Arc::new(on_log_report),
         }

@@ -280,15 +280,19 @@ impl Snapshots {
     }
 
     /// # Errors
-    /// `Forbidden` if a snapshot belongs to another user than its claim.
+    /// `Forbidden` if a snapshot belongs to another user than its claim. The others are closed.
     pub(crate) fn close(&self, claims: &[Claim]) -> Result<(), Error> {
         let mut closed = Vec::new();
+        let mut result = Ok(());
         let mut open = self.open.lock();
         for claim in claims {
-            open.get(&claim.id).map_or(Ok(()), |snapshot| snapshot.check_owner(claim.owner))?;
-            closed.push(open.remove(&claim.id));
+            match open.get(&claim.id).map(|snapshot| snapshot.check_owner(claim.owner)) {
+                Some(Ok(())) => closed.push(open.remove(&claim.id)),
+                Some(refusal) => result = refusal,
+                None => {}
+            }
         }
-        Ok(())
+        result
     }
 
     /// Drops the cut of an attempt that has failed on another node.
@@ -316,19 +320,18 @@ impl Snapshots {
         }
     }
 
-    /// Ends the oldest cuts while the files that they keep exceed `spare_bytes`.
-    fn limit_disk(&self, mut spare_bytes: u64) {
+    /// Ends the oldest cuts while the files that they keep, or could keep after the next compaction, do not fit.
+    fn limit_disk(&self, mut room: DiskRoom) {
         let cuts = self.cuts();
-        let disk_bytes = |cuts| retained_by(cuts, Retained::default()).disk_bytes();
-        let mut kept_bytes = disk_bytes(&cuts);
+        let mut kept = retained_by(&cuts, Retained::default());
         for (position, cut) in cuts.iter().enumerate() {
-            if kept_bytes <= spare_bytes {
+            if room.fits(kept.disk_bytes(), kept.replaceable_bytes()) {
                 return;
             }
-            let remaining_bytes = disk_bytes(&cuts[position + 1..]);
-            spare_bytes += kept_bytes.saturating_sub(remaining_bytes);
-            kept_bytes = remaining_bytes;
-            self.end(cut, "needed the disk space of data that has changed since");
+            let remaining = retained_by(&cuts[position + 1..], Retained::default());
+            room.spare_bytes += kept.disk_bytes().saturating_sub(remaining.disk_bytes());
+            kept = remaining;
+            self.end(cut, "was short of disk space");
         }
     }
 
@@ -345,12 +348,33 @@ impl Snapshots {
             for cut in self.cuts().iter().filter(|cut| !suspects.is_subset(&cut.distrusted)) {
                 self.end(cut, "has found a corrupt replica");
             }
-            // Without a reserve, the file system does not report its size.
-            let space = host.space_of(host.options().own.info.id);
-            if let Some(space) = space.filter(|space| space.reserve_bytes > 0) {
-                self.limit_disk(space.free_bytes.saturating_sub(space.reserve_bytes));
+            if let Some(room) = DiskRoom::of(host) {
+                self.limit_disk(room);
             }
         }
+    }
+}
+
+/// The disk space that snapshots may use.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DiskRoom {
+    /// The free space above the reserve.
+    spare_bytes: u64,
+    /// The reserve is sized for the engine's compactions, so they replace at most this much between two checks.
+    reserve_bytes: u64,
+}
+
+impl DiskRoom {
+    /// Returns `None` if the file system does not report its size.
+    pub(crate) fn of(host: &Host) -> Option<Self> {
+        let v1::NodeSpace { free_bytes, reserve_bytes, .. } =
+            host.space_of(host.options().own.info.id)?;
+        let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
+        (reserve_bytes > 0).then_some(Self { spare_bytes, reserve_bytes })
+    }
+
+    pub(crate) fn fits(self, kept_bytes: u64, replaceable_bytes: u64) -> bool {
+        kept_bytes + replaceable_bytes.min(self.reserve_bytes) <= self.spare_bytes
     }
 }
 

@@ -104,6 +104,8 @@ pub struct Retained {
     memtables: BTreeMap<u64, u64>,
     /// The size of each table that a compaction has replaced, by its id.
     tables: BTreeMap<u64, u64>,
+    /// The same for the tables that are still current.
+    current_tables: BTreeMap<u64, u64>,
     copied_bytes: u64,
     spilled_bytes: u64,
 }
@@ -117,6 +119,12 @@ impl Retained {
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         self.tables.values().sum::<u64>() + self.spilled_bytes
+    }
+
+    /// The disk space that a compaction could add to [`Self::disk_bytes`] at any moment.
+    #[must_use]
+    pub fn replaceable_bytes(&self) -> u64 {
+        self.current_tables.values().sum()
     }
 }
 

@@ -129,25 +129,15 @@ impl Coordinator {
         self.capture(BackupAction::CutSnapshot, self.node_deadline() + self.hold).await
     }
 
-    /// Fails only if a snapshot belongs to another user. On a node that does not reply, the snapshots expire.
+    /// Ends snapshots on one node.
     pub(super) async fn close_snapshots(
         &self,
-        nodes: BTreeSet<NodeId>,
+        node: NodeId,
         claims: &[Claim],
     ) -> Result<(), Error> {
         *self.snapshots.lock() = claims.iter().map(Claim::encode).collect();
         let deadline = self.deadline.min(self.node_deadline());
-        let close = |node| self.ask(node, BackupAction::CloseSnapshot, Vec::new(), deadline);
-        for (node, reply) in join_all(nodes.into_iter().map(close)).await {
-            match reply {
-                Err(error) if error.kind == ErrorKind::Forbidden => return Err(error),
-                Err(error) => {
-                    tracing::debug!(%node, %error, "failed to close a snapshot; it will expire")
-                }
-                Ok(_) => {}
-            }
-        }
-        Ok(())
+        self.ask(node, BackupAction::CloseSnapshot, Vec::new(), deadline).await.1.map(drop)
     }
 
     /// Drains the transactions, and then holds all groups with the action `hold`.

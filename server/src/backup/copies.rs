@@ -19,6 +19,7 @@ use annulus_engine::Retained;
 use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
 use annulus_raft::cut::{Cut, CutFiles, HeldGroups, Hold};
+use annulus_runtime::blocking::in_place;
 use annulus_runtime::{BootTime, OnEnd, Tasks};
 use annulus_types::disk::NO_ROOM_REMEDY;
 use annulus_types::features::TRANSACTION_VERSION;
@@ -32,7 +33,7 @@ use super::pages::{self, ShardReader};
 use super::{DRAIN_HOLDS, hold_limit, micros};
 use crate::serving::Serving;
 use crate::shards::CutShard;
-use crate::snapshots::{self, Claim};
+use crate::snapshots::{self, Claim, DiskRoom};
 use crate::transactions::Paused;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -242,6 +243,13 @@ impl Copies {
             return Err(Error::not_ready(IS_PAUSED));
         }
         let engine = serving.host.engine();
+        // Some engines read their directory to tell their size, so ask only if the disk is tight.
+        let tight = DiskRoom::of(&serving.host).filter(|room| !room.fits(0, u64::MAX));
+        if tight.is_some_and(|room| !room.fits(0, in_place(|| engine.stats().bytes))) {
+            let reason =
+                format!("a snapshot needs free space of twice the disk reserve; {NO_ROOM_REMEDY}");
+            return Err(Error::not_ready(reason));
+        }
         // A view of no keys shares its memtables with the views of the cut, which also copy the write buffer.
         let empty = engine.view(Bytes::new()..Bytes::new());
         let mut shared = Retained::default();

@@ -7,7 +7,6 @@
 //!
 //! The calls of a failed attempt get `NotReady`, and their clients retry.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -145,23 +144,6 @@ impl BackupService {
         }
     }
 
-    /// Ends a snapshot on all of its nodes that can be reached.
-    pub(crate) async fn close_snapshot(
-        &self,
-        serving: &Arc<Serving>,
-        token: &SnapshotToken,
-        owner: Option<Owner>,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let coordinator = Coordinator::new(self, serving, Duration::ZERO, Vec::new(), deadline);
-        let mut nodes: BTreeSet<NodeId> = token.nodes().iter().copied().collect();
-        if let Some(table) = serving.tables.current() {
-            nodes.retain(|node| table.node(*node).is_some());
-        }
-        let claim = Claim { id: token.id(), owner, ttl_ms: 0 };
-        coordinator.close_snapshots(nodes, &[claim]).await
-    }
-
     async fn serve_waiting(self, serving: Arc<Serving>) {
         while let Some(next_attempt) = self.snapshots.next_attempt() {
             tokio::select! {
@@ -224,7 +206,7 @@ impl BackupService {
             }
         }
         if !unwanted.is_empty() {
-            let closed = coordinator.close_snapshots(nodes.into_iter().collect(), &unwanted).await;
+            let closed = self.close_snapshots(serving, &nodes, &unwanted, deadline).await;
             debug_assert!(closed.is_ok(), "the claims are the owners' own");
         }
         pause

@@ -25,7 +25,7 @@ use crate::operation::get;
 use crate::operation::scan_slices::SliceScan;
 use crate::serving::{Serving, stale_route};
 use crate::shards::CutShard;
-use crate::snapshots::Cut;
+use crate::snapshots::{Claim, Cut};
 
 impl KvService {
     pub(super) async fn open_snapshot_here(
@@ -67,8 +67,8 @@ impl KvService {
         if token.cluster() != serving.cluster() {
             return Err(Error::refused(ErrorKind::WrongCluster { actual: serving.cluster() }));
         }
-        let closed =
-            self.cuts.close_snapshot(serving, &token, context.caller.owner(), context.deadline);
+        let claims = [Claim { id: token.id(), owner: context.caller.owner(), ttl_ms: 0 }];
+        let closed = self.cuts.close_snapshots(serving, token.nodes(), &claims, context.deadline);
         closed.await.map_err(|error| audited(context, "close_snapshot", error))
     }
 

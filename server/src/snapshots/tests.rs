@@ -105,12 +105,16 @@ async fn oldest_cuts_end_when_their_replaced_tables_exceed_the_spare_space() {
     }
     let kept_bytes = snapshots.stats().disk_bytes;
     assert!(kept_bytes > 0, "the first cut keeps a replaced table");
-    snapshots.limit_disk(kept_bytes);
+    let room = |spare_bytes| DiskRoom { spare_bytes, reserve_bytes: 10 };
+    snapshots.limit_disk(room(kept_bytes + 10));
     assert_eq!(snapshots.stats().cuts, 2);
 
-    snapshots.limit_disk(kept_bytes - 1);
+    snapshots.limit_disk(room(kept_bytes + 9));
     let error = failure(&snapshots, claim(1, None)).unwrap();
-    assert!(error.to_string().contains("node 2 needed the disk space"), "{error}");
+    assert!(error.to_string().contains("node 2 was short of disk space"), "{error}");
     assert_eq!(failure(&snapshots, claim(2, None)), None);
     assert_eq!((snapshots.stats().disk_bytes, snapshots.stats().early_ends), (0, 1));
+
+    snapshots.limit_disk(room(9));
+    assert_eq!(snapshots.stats().cuts, 0, "a compaction could replace the table of the second cut");
 }

@@ -74,6 +74,13 @@ impl Kv for Echo {
         Err(Status::unimplemented("DeleteRange"))
     }
 
+    async fn close_snapshot(
+        &self,
+        _: Request<v1::CloseSnapshotRequest>,
+    ) -> Reply<v1::CloseSnapshotReply> {
+        Err(Status::unimplemented("CloseSnapshot"))
+    }
+
     async fn multi_get(&self, _: Request<MultiGetRequest>) -> Reply<MultiGetReply> {
         Err(Status::unimplemented("the echo server does not implement MultiGet"))
     }

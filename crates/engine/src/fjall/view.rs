@@ -208,8 +208,13 @@ impl View for FjallView {
             retained.memtables.insert(id, self.shared.options.memtable_bytes);
         }
         retained.copied_bytes += self.changed_bytes as u64;
-        for table in self.runs.iter().flatten().filter(|table| is_replaced(table)) {
-            retained.tables.insert(table.id(), table.metadata.file_size);
+        for table in self.runs.iter().flatten() {
+            let tables = if is_replaced(table) {
+                &mut retained.tables
+            } else {
+                &mut retained.current_tables
+            };
+            tables.insert(table.id(), table.metadata.file_size);
         }
     }
 }

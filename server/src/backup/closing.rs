@@ -1,0 +1,101 @@
+//! Closes snapshots on the nodes that keep them.
+//!
+//! A node that misses the request would keep the cut until it expires, and might refuse new ones meanwhile. One task per
+//! such node therefore repeats the request, for as long as a snapshot can live.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_runtime::OnEnd;
+use annulus_types::limits::{DEFAULT_DEADLINE, MAX_SNAPSHOT_TTL_MS};
+use annulus_types::{Error, ErrorKind, NodeId};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::BackupService;
+use super::coordinator::Coordinator;
+use crate::serving::Serving;
+use crate::snapshots::{Claim, MAX_SNAPSHOTS};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The snapshots that each node has yet to close, with the time of the first request. Each entry has a task.
+#[derive(Default)]
+pub(super) struct Missed(Mutex<BTreeMap<NodeId, Vec<(Claim, Instant)>>>);
+
+impl BackupService {
+    /// Fails only if a snapshot belongs to another user.
+    pub(crate) async fn close_snapshots(
+        &self,
+        serving: &Arc<Serving>,
+        nodes: &[NodeId],
+        claims: &[Claim],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let table = serving.tables.current();
+        let exists =
+            |node: &NodeId| table.as_ref().is_some_and(|table| table.node(*node).is_some());
+        let nodes: BTreeSet<NodeId> = nodes.iter().copied().filter(exists).collect();
+        let closes = nodes.iter().map(|node| self.close_at(serving, *node, claims, deadline));
+        let mut result = Ok(());
+        for (node, closed) in nodes.iter().zip(join_all(closes).await) {
+            match closed {
+                Ok(()) => {}
+                Err(error) if error.kind == ErrorKind::Forbidden => result = Err(error),
+                Err(_) => self.close_later(serving, *node, claims),
+            }
+        }
+        result
+    }
+
+    async fn close_at(
+        &self,
+        serving: &Arc<Serving>,
+        node: NodeId,
+        claims: &[Claim],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let coordinator = Coordinator::new(self, serving, Duration::ZERO, Vec::new(), deadline);
+        Box::pin(coordinator.close_snapshots(node, claims)).await
+    }
+
+    fn close_later(&self, serving: &Arc<Serving>, node: NodeId, claims: &[Claim]) {
+        let mut missed = self.missed_closes.0.lock();
+        if !missed.contains_key(&node) {
+            let (service, own) = (self.clone(), Arc::clone(serving));
+            serving.env.tasks.spawn("snapshot closer", OnEnd::Ignore, async move {
+                tokio::select! {
+                    biased;
+                    _ = own.env.tasks.stop_requested() => {}
+                    () = service.repeat_closes(&own, node) => {}
+                }
+            });
+        }
+        let pending = missed.entry(node).or_default();
+        let room = MAX_SNAPSHOTS - pending.len();
+        pending.extend(claims.iter().take(room).map(|claim| (*claim, Instant::now())));
+    }
+
+    async fn repeat_closes(&self, serving: &Arc<Serving>, node: NodeId) {
+        let max_ttl = Duration::from_millis(MAX_SNAPSHOT_TTL_MS);
+        loop {
+            sleep(RETRY_INTERVAL).await;
+            let claims: Vec<Claim> =
+                self.missed_closes.0.lock()[&node].iter().map(|it| it.0).collect();
+            let closed =
+                self.close_at(serving, node, &claims, Instant::now() + DEFAULT_DEADLINE).await;
+            let mut missed = self.missed_closes.0.lock();
+            let pending = missed.get_mut(&node).expect("only this task removes the entry");
+            if closed.err().is_none_or(|error| error.kind == ErrorKind::Forbidden) {
+                pending.drain(..claims.len());
+            }
+            pending.retain(|(_, since)| since.elapsed() < max_ttl);
+            if pending.is_empty() {
+                missed.remove(&node);
+                return;
+            }
+        }
+    }
+}
