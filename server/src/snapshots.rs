@@ -295,16 +295,6 @@ impl Snapshots {
         result
     }
 
-    /// Drops the cut of an attempt that has failed on another node.
-    pub(crate) fn abandon(&self, attempt: u64) {
-        self.remove(|snapshot| snapshot.cut.as_ref().is_ok_and(|cut| cut.attempt == attempt));
-    }
-
-    fn remove(&self, is_removed: impl Fn(&Snapshot) -> bool) {
-        let removed: Vec<_> = self.open.lock().extract_if(.., |_, it| is_removed(it)).collect();
-        drop(removed);
-    }
-
     /// Ends the snapshots of a cut. `reason` continues a sentence that starts with the node.
     pub(crate) fn end(&self, cut: &Arc<Cut>, reason: &'static str) {
         let mut ended = 0;
@@ -320,12 +310,12 @@ impl Snapshots {
         }
     }
 
-    /// Ends the oldest cuts while the files that they keep, or could keep after the next compaction, do not fit.
+    /// Ends the oldest cuts until the rest fit on the disk.
     fn limit_disk(&self, mut room: DiskRoom) {
         let cuts = self.cuts();
         let mut kept = retained_by(&cuts, Retained::default());
         for (position, cut) in cuts.iter().enumerate() {
-            if room.fits(kept.disk_bytes(), kept.replaceable_bytes()) {
+            if room.fits(kept.possible_disk_bytes()) {
                 return;
             }
             let remaining = retained_by(&cuts[position + 1..], Retained::default());
@@ -343,7 +333,9 @@ impl Snapshots {
             }
             sleep(CHECK_INTERVAL).await;
             let now = Instant::now();
-            self.remove(|snapshot| snapshot.expires <= now);
+            let expired: Vec<_> =
+                self.open.lock().extract_if(.., |_, it| it.expires <= now).collect();
+            drop(expired);
             let suspects = distrusted(host);
             for cut in self.cuts().iter().filter(|cut| !suspects.is_subset(&cut.distrusted)) {
                 self.end(cut, "has found a corrupt replica");
@@ -360,7 +352,6 @@ impl Snapshots {
 pub(crate) struct DiskRoom {
     /// The free space above the reserve.
     spare_bytes: u64,
-    /// The reserve is sized for the engine's compactions, so they replace at most this much between two checks.
     reserve_bytes: u64,
 }
 
@@ -373,8 +364,10 @@ impl DiskRoom {
         (reserve_bytes > 0).then_some(Self { spare_bytes, reserve_bytes })
     }
 
-    pub(crate) fn fits(self, kept_bytes: u64, replaceable_bytes: u64) -> bool {
-        kept_bytes + replaceable_bytes.min(self.reserve_bytes) <= self.spare_bytes
+    /// Whether cuts may hold on to files of this size, replaced or not. Beyond small files, a second reserve must be free,
+    /// which covers the writes and compactions until the next check.
+    pub(crate) fn fits(self, bytes: u64) -> bool {
+        bytes.min(self.reserve_bytes) <= self.spare_bytes
     }
 }
 

@@ -108,6 +108,7 @@ pub struct Retained {
     current_tables: BTreeMap<u64, u64>,
     copied_bytes: u64,
     spilled_bytes: u64,
+    may_spill: bool,
 }
 
 impl Retained {
@@ -121,10 +122,13 @@ impl Retained {
         self.tables.values().sum::<u64>() + self.spilled_bytes
     }
 
-    /// The disk space that a compaction could add to [`Self::disk_bytes`] at any moment.
+    /// The most that [`Self::disk_bytes`] can grow to.
     #[must_use]
-    pub fn replaceable_bytes(&self) -> u64 {
-        self.current_tables.values().sum()
+    pub fn possible_disk_bytes(&self) -> u64 {
+        if self.may_spill {
+            return u64::MAX;
+        }
+        self.disk_bytes() + self.current_tables.values().sum::<u64>()
     }
 }
 

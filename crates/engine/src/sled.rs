@@ -389,6 +389,7 @@ impl View for SledView {
     /// All undo logs share a bound on their memory.
     fn add_retained(&self, retained: &mut crate::Retained) {
         retained.spilled_bytes += self.undo_log.spilled_bytes();
+        retained.may_spill = true;
     }
 }
 

@@ -12,6 +12,7 @@ use annulus_types::limits::{DEFAULT_DEADLINE, MAX_SNAPSHOT_TTL_MS};
 use annulus_types::{Error, ErrorKind, NodeId};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::BackupService;
@@ -26,28 +27,34 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Missed(Mutex<BTreeMap<NodeId, Vec<(Claim, Instant)>>>);
 
 impl BackupService {
-    /// Fails only if a snapshot belongs to another user.
-    pub(crate) async fn close_snapshots(
+    /// Starts to close snapshots, whether or not the caller waits. The result is an error only if one of them belongs
+    /// to another user.
+    pub(crate) fn close_snapshots(
         &self,
         serving: &Arc<Serving>,
         nodes: &[NodeId],
-        claims: &[Claim],
+        claims: Vec<Claim>,
         deadline: Instant,
-    ) -> Result<(), Error> {
+    ) -> oneshot::Receiver<Result<(), Error>> {
         let table = serving.tables.current();
         let exists =
             |node: &NodeId| table.as_ref().is_some_and(|table| table.node(*node).is_some());
         let nodes: BTreeSet<NodeId> = nodes.iter().copied().filter(exists).collect();
-        let closes = nodes.iter().map(|node| self.close_at(serving, *node, claims, deadline));
-        let mut result = Ok(());
-        for (node, closed) in nodes.iter().zip(join_all(closes).await) {
-            match closed {
-                Ok(()) => {}
-                Err(error) if error.kind == ErrorKind::Forbidden => result = Err(error),
-                Err(_) => self.close_later(serving, *node, claims),
+        let (done, closed) = oneshot::channel();
+        let (service, own) = (self.clone(), Arc::clone(serving));
+        serving.env.tasks.spawn("snapshot closer", OnEnd::Ignore, async move {
+            let closes = nodes.iter().map(|node| service.close_at(&own, *node, &claims, deadline));
+            let mut result = Ok(());
+            for (node, closed) in nodes.iter().zip(join_all(closes).await) {
+                match closed {
+                    Ok(()) => {}
+                    Err(error) if error.kind == ErrorKind::Forbidden => result = Err(error),
+                    Err(_) => service.close_later(&own, *node, &claims),
+                }
             }
-        }
-        result
+            let _ = done.send(result);
+        });
+        closed
     }
 
     async fn close_at(
@@ -65,7 +72,7 @@ impl BackupService {
         let mut missed = self.missed_closes.0.lock();
         if !missed.contains_key(&node) {
             let (service, own) = (self.clone(), Arc::clone(serving));
-            serving.env.tasks.spawn("snapshot closer", OnEnd::Ignore, async move {
+            serving.env.tasks.spawn("missed closes", OnEnd::Ignore, async move {
                 tokio::select! {
                     biased;
                     _ = own.env.tasks.stop_requested() => {}

@@ -119,7 +119,7 @@ impl Coordinator {
         Ok(refused)
     }
 
-    /// Runs the other rounds for the snapshots that fit. After a failure, the nodes must be released.
+    /// Runs the other rounds for the snapshots that fit. After a failure, release the nodes and close the snapshots.
     pub(super) async fn cut_snapshots(
         &self,
         claims: &[Claim],
@@ -127,6 +127,11 @@ impl Coordinator {
         *self.snapshots.lock() = claims.iter().map(Claim::encode).collect();
         self.pause(BackupAction::HoldSnapshot).await?;
         self.capture(BackupAction::CutSnapshot, self.node_deadline() + self.hold).await
+    }
+
+    /// The nodes that the first round has found.
+    pub(super) fn leaders(&self) -> Vec<NodeId> {
+        self.leaders.lock().keys().copied().collect()
     }
 
     /// Ends snapshots on one node.

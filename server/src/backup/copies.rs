@@ -19,7 +19,6 @@ use annulus_engine::Retained;
 use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
 use annulus_raft::cut::{Cut, CutFiles, HeldGroups, Hold};
-use annulus_runtime::blocking::in_place;
 use annulus_runtime::{BootTime, OnEnd, Tasks};
 use annulus_types::disk::NO_ROOM_REMEDY;
 use annulus_types::features::TRANSACTION_VERSION;
@@ -132,7 +131,6 @@ impl Copies {
                 if let Some(copy) = self.copies.lock().remove(&id) {
                     copy.released.notify_one();
                 }
-                serving.snapshots.abandon(id);
             }
             BackupAction::Unspecified | BackupAction::ReportLog => {
                 return Err(Error::bad_request("action", "must be RENEW or RELEASE"));
@@ -243,17 +241,19 @@ impl Copies {
             return Err(Error::not_ready(IS_PAUSED));
         }
         let engine = serving.host.engine();
-        // Some engines read their directory to tell their size, so ask only if the disk is tight.
-        let tight = DiskRoom::of(&serving.host).filter(|room| !room.fits(0, u64::MAX));
-        if tight.is_some_and(|room| !room.fits(0, in_place(|| engine.stats().bytes))) {
-            let reason =
-                format!("a snapshot needs free space of twice the disk reserve; {NO_ROOM_REMEDY}");
-            return Err(Error::not_ready(reason));
-        }
         // A view of no keys shares its memtables with the views of the cut, which also copy the write buffer.
         let empty = engine.view(Bytes::new()..Bytes::new());
         let mut shared = Retained::default();
         empty.map_err(|error| Error::not_ready(error.to_string()))?.add_retained(&mut shared);
+        if let Some(room) = DiskRoom::of(&serving.host).filter(|room| !room.fits(u64::MAX)) {
+            let all_bytes = || engine.stats().bytes + serving.snapshots.stats().disk_bytes;
+            if !room.fits(shared.possible_disk_bytes()) || !room.fits(all_bytes()) {
+                let reason = format!(
+                    "a snapshot needs free space of twice the disk reserve; {NO_ROOM_REMEDY}"
+                );
+                return Err(Error::not_ready(reason));
+            }
+        }
         let claims = Claim::decode_all(&request.snapshots)?;
         let refused = serving.snapshots.refused(&claims, &shared, engine.backlog() as u64);
         Ok(v1::ControlBackupReply {

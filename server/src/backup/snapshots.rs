@@ -186,13 +186,16 @@ impl BackupService {
         }
 
         let started = Instant::now();
-        let cut = coordinator.cut_snapshots(&claims_of(&waiters)).await;
+        let claims = claims_of(&waiters);
+        let cut = coordinator.cut_snapshots(&claims).await;
         // Nodes resume when the next request reaches them, and at the latest when their drain lapses.
         let pause = started.elapsed().min(hold * (DRAIN_HOLDS + 1));
         let shards = match cut {
             Ok(v1::TakeBackupReply { shards, .. }) => shards,
             Err(error) => {
                 refuse_all(waiters, error);
+                // Some leaders may have kept their part. The claims are the owners' own, so no close is refused.
+                drop(self.close_snapshots(serving, &coordinator.leaders(), claims, deadline));
                 coordinator.release().await;
                 return pause;
             }
@@ -206,8 +209,7 @@ impl BackupService {
             }
         }
         if !unwanted.is_empty() {
-            let closed = self.close_snapshots(serving, &nodes, &unwanted, deadline).await;
-            debug_assert!(closed.is_ok(), "the claims are the owners' own");
+            drop(self.close_snapshots(serving, &nodes, unwanted, deadline));
         }
         pause
     }

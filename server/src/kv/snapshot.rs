@@ -67,9 +67,10 @@ impl KvService {
         if token.cluster() != serving.cluster() {
             return Err(Error::refused(ErrorKind::WrongCluster { actual: serving.cluster() }));
         }
-        let claims = [Claim { id: token.id(), owner: context.caller.owner(), ttl_ms: 0 }];
-        let closed = self.cuts.close_snapshots(serving, token.nodes(), &claims, context.deadline);
-        closed.await.map_err(|error| audited(context, "close_snapshot", error))
+        let claims = vec![Claim { id: token.id(), owner: context.caller.owner(), ttl_ms: 0 }];
+        let closed = self.cuts.close_snapshots(serving, token.nodes(), claims, context.deadline);
+        let closed = closed.await.unwrap_or_else(|_| Err(Error::not_ready("the node is stopping")));
+        closed.map_err(|error| audited(context, "close_snapshot", error))
     }
 
     pub(super) async fn get_from_snapshot(

@@ -79,7 +79,7 @@ async fn one_user_gets_half_of_the_cuts_and_tokens() {
     assert!(!opened(3, ALICE), "Alice has half of the cuts");
     assert!(opened(4, BOB) && opened(5, None));
     assert!(!opened(6, None), "the node has all of its cuts");
-    snapshots.abandon(5);
+    snapshots.close(&[claim(5, None)]).unwrap();
     let many: Vec<Claim> = (10..10 + MAX_SNAPSHOTS).map(|number| claim(number, BOB)).collect();
     assert_eq!(open(&snapshots, &engine, &many), MAX_SNAPSHOTS / 2 - 1);
 }
@@ -105,11 +105,13 @@ async fn oldest_cuts_end_when_their_replaced_tables_exceed_the_spare_space() {
     }
     let kept_bytes = snapshots.stats().disk_bytes;
     assert!(kept_bytes > 0, "the first cut keeps a replaced table");
-    let room = |spare_bytes| DiskRoom { spare_bytes, reserve_bytes: 10 };
-    snapshots.limit_disk(room(kept_bytes + 10));
+    let all_bytes = retained_by(&snapshots.cuts(), Retained::default()).possible_disk_bytes();
+    let room = |spare_bytes| DiskRoom { spare_bytes, reserve_bytes: 1 << 30 };
+    snapshots.limit_disk(room(all_bytes));
+    snapshots.limit_disk(DiskRoom { spare_bytes: 10, reserve_bytes: 10 });
     assert_eq!(snapshots.stats().cuts, 2);
 
-    snapshots.limit_disk(room(kept_bytes + 9));
+    snapshots.limit_disk(room(all_bytes - 1));
     let error = failure(&snapshots, claim(1, None)).unwrap();
     assert!(error.to_string().contains("node 2 was short of disk space"), "{error}");
     assert_eq!(failure(&snapshots, claim(2, None)), None);

@@ -140,9 +140,9 @@ class Cluster:
         """Why `id` and `shards` are not known yet: the user has no role."""
         self.endpoints = Endpoints(runtime, tls, endpoints)
         self.resources: set[Callable[[], Awaitable[None]]] = set()
-        # They are released last, because a lock that stays held harms others more.
-        self.snapshots: set[Callable[[], Awaitable[None]]] = set()
         """Closes each lease and watch that is open."""
+        self.snapshots: set[Callable[[], Awaitable[None]]] = set()
+        """Closes each snapshot. They come last, because a lock that stays held harms others more."""
         self.reruns = RerunQueues()
         self.closes_at = math.inf
         """Limits the calls that are made while the client closes."""

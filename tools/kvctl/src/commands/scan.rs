@@ -198,8 +198,14 @@ pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
         answer = interrupted() => answer,
         printed = print(context, args, snapshot.scan(range).delimiter(delimiter), &stored) => printed,
     };
+    // Signals often come in pairs, and the second must leave time to send the request.
+    let interrupted_again = async {
+        let answer = interrupted().await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        answer
+    };
     tokio::select! {
-        answer = interrupted() => answer,
+        answer = interrupted_again => answer,
         // The listing does not depend on this, and a snapshot that stays open expires.
         _ = snapshot.close() => printed,
     }
