@@ -1,4 +1,4 @@
-//! What the reads of a snapshot have in common: their checks, header and errors.
+//! The checks, header and errors that all reads of a snapshot share.
 
 use annulus_proto::convert::{Header, SnapshotToken};
 use annulus_types::{Consistency, ErrorKind};

@@ -90,7 +90,7 @@ impl BackupService {
         loop {
             sleep(RETRY_INTERVAL).await;
             let claims: Vec<Claim> =
-                self.missed_closes.0.lock()[&node].iter().map(|it| it.0).collect();
+                self.missed_closes.0.lock()[&node].iter().map(|(claim, _)| *claim).collect();
             let closed =
                 self.close_at(serving, node, &claims, Instant::now() + DEFAULT_DEADLINE).await;
             let mut missed = self.missed_closes.0.lock();

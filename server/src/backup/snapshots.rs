@@ -39,15 +39,24 @@ struct Pacer {
     /// When the pauses so far will have been earned back. The credit starts full, so that a new cluster is quick.
     repaid: Instant,
     next_attempt: Instant,
+    /// Why the last attempt failed before it paused anything. It explains a refusal better than the short wait does.
+    obstacle: Option<Error>,
 }
 
 impl Pacer {
     fn new(now: Instant) -> Self {
-        Self { repaid: now, next_attempt: now }
+        Self { repaid: now, next_attempt: now, obstacle: None }
+    }
+
+    /// Records an attempt that has just failed in its first round.
+    fn note_obstacle(&mut self, error: Error, now: Instant) {
+        self.charge(Duration::ZERO, now);
+        self.obstacle = Some(error);
     }
 
     /// Records an attempt that has just ended.
     fn charge(&mut self, pause: Duration, now: Instant) {
+        self.obstacle = None;
         self.repaid = self.repaid.max(now) + pause * PAUSE_FACTOR;
         let overdrawn = (self.repaid - now).saturating_sub(MAX_CREDIT * PAUSE_FACTOR);
         self.next_attempt = now + overdrawn.max(MIN_GAP).max(2 * pause);
@@ -56,7 +65,10 @@ impl Pacer {
     /// Refuses a call that cannot wait for the next attempt.
     fn check(&self, deadline: Instant, now: Instant) -> Result<(), Error> {
         if self.next_attempt > now && self.next_attempt + ATTEMPT_TIME > deadline {
-            return Err(overloaded(self.next_attempt - now));
+            return Err(self
+                .obstacle
+                .clone()
+                .unwrap_or_else(|| overloaded(self.next_attempt - now)));
         }
         Ok(())
     }
@@ -157,15 +169,23 @@ impl BackupService {
                 () = sleep_until(next_attempt) => {}
             }
             let waiters = std::mem::take(&mut self.snapshots.0.lock().waiting);
-            let pause = Box::pin(self.attempt(&serving, waiters)).await;
-            serving.snapshots.pause_us.fetch_add(micros(pause), Ordering::Relaxed);
-            self.snapshots.0.lock().pacer.charge(pause, Instant::now());
+            match Box::pin(self.attempt(&serving, waiters)).await {
+                Ok(pause) => {
+                    serving.snapshots.pause_us.fetch_add(micros(pause), Ordering::Relaxed);
+                    self.snapshots.0.lock().pacer.charge(pause, Instant::now());
+                }
+                Err(error) => self.snapshots.0.lock().pacer.note_obstacle(error, Instant::now()),
+            }
         }
     }
 
-    /// Answers all of `waiters`, and returns for how long that has paused transactions or writes.
-    async fn attempt(&self, serving: &Arc<Serving>, mut waiters: Vec<Waiter>) -> Duration {
-        let claims_of = |waiters: &[Waiter]| waiters.iter().map(|it| it.claim).collect::<Vec<_>>();
+    /// Answers all of `waiters`, and returns for how long that has paused transactions or writes. Fails only in the
+    /// first round, which pauses nothing.
+    async fn attempt(
+        &self,
+        serving: &Arc<Serving>,
+        mut waiters: Vec<Waiter>,
+    ) -> Result<Duration, Error> {
         let hold = mark_hold(serving.host.round_trip());
         // Each round has a shorter limit of its own.
         let deadline = Instant::now() + MAX_DEADLINE;
@@ -173,16 +193,16 @@ impl BackupService {
         let refused = match coordinator.prepare_snapshots(&claims_of(&waiters)).await {
             Ok(refused) => refused,
             Err(error) => {
-                refuse_all(waiters, error);
-                return Duration::ZERO;
+                refuse_all(waiters, error.clone());
+                return Err(error);
             }
         };
-        for waiter in waiters.extract_if(.., |it| refused.contains(&it.claim.id[..])) {
+        for waiter in waiters.extract_if(.., |waiter| refused.contains(&waiter.claim.id[..])) {
             waiter.refuse(overloaded(MIN_GAP));
         }
         waiters.retain(|waiter| !waiter.done.is_closed());
         if waiters.is_empty() {
-            return Duration::ZERO;
+            return Ok(Duration::ZERO);
         }
 
         let started = Instant::now();
@@ -197,7 +217,7 @@ impl BackupService {
                 // Some leaders may have kept their part. The claims are the owners' own, so no close is refused.
                 drop(self.close_snapshots(serving, &coordinator.leaders(), claims, deadline));
                 coordinator.release().await;
-                return pause;
+                return Ok(pause);
             }
         };
         let nodes: Vec<NodeId> = shards.iter().map(|shard| NodeId(shard.node)).collect();
@@ -211,8 +231,12 @@ impl BackupService {
         if !unwanted.is_empty() {
             drop(self.close_snapshots(serving, &nodes, unwanted, deadline));
         }
-        pause
+        Ok(pause)
     }
+}
+
+fn claims_of(waiters: &[Waiter]) -> Vec<Claim> {
+    waiters.iter().map(|waiter| waiter.claim).collect()
 }
 
 /// Refuses the calls of a failed attempt. A round that was too slow invites a retry like any other failure.
@@ -255,6 +279,17 @@ mod tests {
         }
         let short = Duration::from_micros(100);
         assert!(paused_in_an_hour(year, short) <= short * 5 * 3_600, "at most five per second");
+    }
+
+    #[test]
+    fn last_retry_learns_why_attempts_fail_until_one_gets_further() {
+        let (now, full) = (Instant::now(), Error::not_ready("the disk is full"));
+        let mut pacer = Pacer::new(now);
+        pacer.note_obstacle(full.clone(), now);
+        assert_eq!(pacer.check(now + MIN_GAP, now), Err(full));
+        assert_eq!(pacer.check(now + 2 * MIN_GAP, now), Ok(()));
+        pacer.charge(Duration::from_millis(1), now);
+        assert_eq!(pacer.check(now + MIN_GAP, now), Err(overloaded(MIN_GAP)));
     }
 
     #[test]
