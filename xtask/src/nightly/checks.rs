@@ -190,6 +190,8 @@ const TABLE: &[Check<&str>] = &[
                                   --seconds 120 --think-ms 20 --min-snapshots 10"),
     check("snapshots-http", "HARNESS run --via http --workload bank,register --nemesis kill,partition,merge,moves \
                              --seconds 120 --think-ms 20 --min-snapshots 10"),
+    check("snapshots-python", "HARNESS run --via python --python PYTHON --workload bank --seconds 120 \
+                               --nemesis kill,partition,merge,moves --think-ms 20 --min-snapshots 10"),
     check("stuck", "HARNESS stuck --times 1 --program DYNAMIC").with("cc"),
     check("sweeps", "env ANNULUS_SWEEP_SEEDS=20 ANNULUS_TABLES=2000 cargo test --locked -p annulus-engine --lib")
         .after(Build::Cargo("test --locked -p annulus-engine --lib --no-run")),

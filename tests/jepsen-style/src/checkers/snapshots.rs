@@ -4,7 +4,7 @@
 //! a snapshot bound its instant from both sides, even if some outcomes are unknown (W4).
 //!
 //! - Every scan is in key order, and its balances add up to zero.
-//! - All scans of a snapshot return the same entries.
+//! - All scans of a snapshot return the same entries, and one that fails has returned a leading part of them.
 //! - A snapshot has every transfer that was acknowledged before its instant, and none that was sent after it.
 //! - The snapshots are totally ordered, and that order agrees with real time.
 
@@ -18,6 +18,9 @@ use serde::Serialize;
 
 use super::Violations;
 use crate::journal::{Completion, Entry};
+
+/// Errors that no fault explains: the calls are valid, and their reads have no staleness limit.
+const WRONG_ERRORS: [&str; 3] = ["BadRequest", "Internal", "TooStale"];
 
 /// The name of an account, without the workload's prefix.
 pub fn account_name(account: u64) -> String {
@@ -46,10 +49,12 @@ pub enum Response {
     Done,
     /// Names and values, in the order of the scan.
     Entries(Vec<(String, String)>),
-    /// An open or a scan has failed, which is allowed unless the error is internal.
+    /// An open or a scan has failed.
     Error {
         kind: &'static str,
         message: String,
+        /// The entries of the pages before the error.
+        partial: Vec<(String, String)>,
     },
 }
 
@@ -112,10 +117,18 @@ pub fn check(entries: &[Entry<Call, Response>]) -> Result<Summary, Violations> {
                 own.sent_us.push(entry.invoked_us);
                 own.acknowledged_us.extend(entry.response().map(|(_, at_us)| at_us));
             }
-            (_, Completion::Ok(Response::Error { kind, message })) => {
+            (call, Completion::Ok(Response::Error { kind, message, partial })) => {
                 *summary.errors.entry(*kind).or_default() += 1;
-                if *kind == "Internal" {
+                if WRONG_ERRORS.contains(kind) {
                     violations.push(format!("the call at {} us got: {message}", entry.invoked_us));
+                }
+                let open = snapshots.get(&entry.process).and_then(|own| own.last());
+                if let Call::Scan { is_reverse } = call
+                    && let Some(complete) = open.and_then(|open| open.scans.first())
+                    && !is_leading_part(partial, complete, is_reverse)
+                {
+                    let at_us = entry.invoked_us;
+                    violations.push(format!("the scan at {at_us} us failed after {partial:?}"));
                 }
             }
             (Call::Open, Completion::Ok(_)) => {
@@ -146,6 +159,19 @@ pub fn check(entries: &[Entry<Call, Response>]) -> Result<Summary, Violations> {
         violations.extend(order_problem(positions));
     }
     Violations::verdict(violations).map(|()| summary)
+}
+
+fn is_leading_part(
+    partial: &[(String, String)],
+    complete: &[&(String, String)],
+    is_reverse: bool,
+) -> bool {
+    let mut partial = Vec::from_iter(partial);
+    if is_reverse {
+        partial.reverse();
+        return complete.ends_with(&partial);
+    }
+    complete.starts_with(&partial)
 }
 
 fn content_problems(scans: &[Vec<&(String, String)>]) -> Vec<String> {

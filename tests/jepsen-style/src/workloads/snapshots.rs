@@ -98,7 +98,10 @@ impl Snapshots {
             None if self.bug == Some(SnapshotBug::LiveData) => Ok(Source::live(ctx)),
             None => Box::pin(Source::open(ctx)).await,
         };
-        let response = opened.as_ref().map_or_else(response_of, |_| Response::Done);
+        let response = match &opened {
+            Ok(_) => Response::Done,
+            Err(error) => failure(error, Vec::new()),
+        };
         self.journal.complete(ticket, Completion::Ok(response));
         let Ok(source) = opened else { return };
 
@@ -108,9 +111,8 @@ impl Snapshots {
         for number in 0..scans {
             let is_reverse = (first + number) % 2 == 1;
             let ticket = self.journal.invoke(ctx.process, Call::Scan { is_reverse });
-            let scanned = Box::pin(scan(ctx, &source, is_reverse, number >= 2)).await;
-            let has_failed = scanned.is_err();
-            let response = scanned.map_or_else(|error| response_of(&error), Response::Entries);
+            let response = Box::pin(scan(ctx, &source, is_reverse, number >= 2)).await;
+            let has_failed = matches!(response, Response::Error { .. });
             self.journal.complete(ticket, Completion::Ok(response));
             if has_failed {
                 break;
@@ -159,9 +161,9 @@ async fn run_is_over(ctx: &ClientContext) {
     }
 }
 
-fn response_of(error: &Error) -> Response {
+fn failure(error: &Error, partial: Vec<(String, String)>) -> Response {
     let kind = if error.is_snapshot_ended() { "SnapshotEnded" } else { error.kind.name() };
-    Response::Error { kind, message: error.to_string() }
+    Response::Error { kind, message: error.to_string(), partial }
 }
 
 fn accounts(ctx: &ClientContext) -> u64 {
@@ -188,13 +190,13 @@ async fn transfer(ctx: &ClientContext) -> Result<Response, Error> {
     Ok(Response::Done)
 }
 
-/// Reads all accounts and counters, in two to four pages. Returns their names and values.
+/// Reads all accounts and counters, in two to four pages.
 async fn scan(
     ctx: &ClientContext,
     source: &Source<'_>,
     is_reverse: bool,
     is_slow: bool,
-) -> Result<Vec<(String, String)>, Error> {
+) -> Response {
     let prefix = ctx.run.key(PREFIX);
     let keys = accounts(ctx) + ctx.shape.clients;
     let limit = keys.div_ceil(2 + ctx.random.below(3));
@@ -207,11 +209,14 @@ async fn scan(
         if is_slow {
             ctx.pause_up_to(PAGE_PAUSE).await;
         }
-        let page = source.page(&prefix, is_reverse, limit, position).await?;
+        let page = match source.page(&prefix, is_reverse, limit, position).await {
+            Ok(page) => page,
+            Err(error) => return failure(&error, entries),
+        };
         for (key, value) in page.entries {
             entries.push((key.strip_prefix(&prefix).unwrap_or(&key).to_owned(), value));
         }
         cursor = page.next;
     }
-    Ok(entries)
+    Response::Entries(entries)
 }

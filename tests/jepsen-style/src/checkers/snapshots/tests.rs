@@ -38,8 +38,15 @@ fn snapshot(span_us: [u64; 2], entries: Vec<(String, String)>) -> Vec<Operation>
 }
 
 fn failure(kind: &'static str) -> Vec<Operation> {
-    let error = Response::Error { kind, message: "it broke".to_owned() };
+    let error = Response::Error { kind, message: "it broke".to_owned(), partial: Vec::new() };
     vec![operation(0, Call::Open, [3, 4], Completion::Ok(error))]
+}
+
+/// A reverse scan that fails after the last key of `entries`.
+fn interrupted(mut entries: Vec<(String, String)>) -> Vec<Operation> {
+    let partial = Vec::from_iter(entries.pop());
+    let error = Response::Error { kind: "SnapshotEnded", message: String::new(), partial };
+    vec![operation(0, Call::Scan { is_reverse: true }, [98, 99], Completion::Ok(error))]
 }
 
 #[test]
@@ -52,8 +59,9 @@ fn concurrent_and_unknown_transfers_may_be_present_or_absent() {
         snapshot([60, 61], state(0, [1, 1])),
         snapshot([70, 71], state(0, [2, 1])),
         vec![scan(true, state(0, [2, 1]))],
+        interrupted(state(0, [2, 1])),
     ];
-    let errors = BTreeMap::from([("Overloaded", 1)]);
+    let errors = BTreeMap::from([("Overloaded", 1), ("SnapshotEnded", 1)]);
     assert_eq!(check(&history.concat()), Ok(Summary { checked: 3, errors }));
     assert!(check(&transfers()).unwrap().to_string().contains("proves nothing"));
 }
@@ -72,7 +80,9 @@ fn each_anomaly_is_a_violation() {
         (snapshot([5, 45], state(0, [0, 1])), "sent at 30 us, but not one acknowledged at 20 us"),
         ([at_60([2, 1]), at_60([1, 2])].concat(), "each lack a transfer"),
         ([at_60([2, 1]), snapshot([70, 75], state(0, [1, 1]))].concat(), "a later snapshot lacks"),
+        ([at_60([1, 1]), interrupted(state(0, [1, 2]))].concat(), "failed after"),
         (failure("Internal"), "it broke"),
+        (failure("BadRequest"), "it broke"),
     ] {
         let Violations(found) = check(&[transfers(), operations].concat()).unwrap_err();
         assert!(found.len() == 1 && found[0].contains(expected), "{expected}: {found:?}");
