@@ -77,10 +77,11 @@ pub fn ruff() -> anyhow::Result<()> {
     Python::install()?.ruff()
 }
 
-/// Returns an interpreter with the packages of every interoperability check.
+/// Returns an interpreter with the client, and the packages of every interoperability check.
 pub fn with_all_packages() -> anyhow::Result<PathBuf> {
     let python = Python::install()?;
     python.pip(NIGHTLY_PACKAGES)?;
+    python.pip(&["--force-reinstall", "--no-deps", "--no-build-isolation", "./client/python"])?;
     Ok(python.program)
 }
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 use annulus_runtime::OnEnd;
 use annulus_types::limits::{DEFAULT_DEADLINE, MAX_SNAPSHOT_TTL_MS};
 use annulus_types::{Error, ErrorKind, NodeId};
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::BackupService;
-use super::coordinator::Coordinator;
+use super::coordinator::{Coordinator, no_table};
 use crate::serving::Serving;
 use crate::snapshots::{Claim, MAX_SNAPSHOTS};
 
@@ -28,31 +29,35 @@ pub(super) struct Missed(Mutex<BTreeMap<NodeId, Vec<(Claim, Instant)>>>);
 
 impl BackupService {
     /// Starts to close snapshots, whether or not the caller waits. The result is an error only if one of them belongs
-    /// to another user.
+    /// to another user, or if this node does not know the others yet.
     pub(crate) fn close_snapshots(
         &self,
         serving: &Arc<Serving>,
         nodes: &[NodeId],
         claims: Vec<Claim>,
-        deadline: Instant,
     ) -> oneshot::Receiver<Result<(), Error>> {
-        let table = serving.tables.current();
-        let exists =
-            |node: &NodeId| table.as_ref().is_some_and(|table| table.node(*node).is_some());
-        let nodes: BTreeSet<NodeId> = nodes.iter().copied().filter(exists).collect();
         let (done, closed) = oneshot::channel();
+        let Some(table) = serving.tables.current() else {
+            let _ = done.send(Err(no_table()));
+            return closed;
+        };
+        let nodes: BTreeSet<NodeId> =
+            nodes.iter().copied().filter(|node| table.node(*node).is_some()).collect();
         let (service, own) = (self.clone(), Arc::clone(serving));
         serving.env.tasks.spawn("snapshot closer", OnEnd::Ignore, async move {
-            let closes = nodes.iter().map(|node| service.close_at(&own, *node, &claims, deadline));
-            let mut result = Ok(());
-            for (node, closed) in nodes.iter().zip(join_all(closes).await) {
+            let (service, own, claims) = (&service, &own, &claims);
+            let close = |node| async move { (node, service.close_at(own, node, claims).await) };
+            let mut closes: FuturesUnordered<_> = nodes.into_iter().map(close).collect();
+            let mut done = Some(done);
+            let mut reply = |result| drop(done.take().map(|done| done.send(result)));
+            while let Some((node, closed)) = closes.next().await {
                 match closed {
                     Ok(()) => {}
-                    Err(error) if error.kind == ErrorKind::Forbidden => result = Err(error),
-                    Err(_) => service.close_later(&own, *node, &claims),
+                    Err(error) if error.kind == ErrorKind::Forbidden => reply(Err(error)),
+                    Err(_) => service.close_later(own, node, claims),
                 }
             }
-            let _ = done.send(result);
+            reply(Ok(()));
         });
         closed
     }
@@ -62,8 +67,8 @@ impl BackupService {
         serving: &Arc<Serving>,
         node: NodeId,
         claims: &[Claim],
-        deadline: Instant,
     ) -> Result<(), Error> {
+        let deadline = Instant::now() + DEFAULT_DEADLINE;
         let coordinator = Coordinator::new(self, serving, Duration::ZERO, Vec::new(), deadline);
         Box::pin(coordinator.close_snapshots(node, claims)).await
     }
@@ -91,8 +96,7 @@ impl BackupService {
             sleep(RETRY_INTERVAL).await;
             let claims: Vec<Claim> =
                 self.missed_closes.0.lock()[&node].iter().map(|(claim, _)| *claim).collect();
-            let closed =
-                self.close_at(serving, node, &claims, Instant::now() + DEFAULT_DEADLINE).await;
+            let closed = self.close_at(serving, node, &claims).await;
             let mut missed = self.missed_closes.0.lock();
             let pending = missed.get_mut(&node).expect("only this task removes the entry");
             if closed.err().is_none_or(|error| error.kind == ErrorKind::Forbidden) {

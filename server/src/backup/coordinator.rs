@@ -187,7 +187,6 @@ impl Coordinator {
         &self,
         action: BackupAction,
     ) -> Result<BTreeMap<NodeId, v1::ControlBackupReply>, Error> {
-        let no_table = || Error::not_ready("this node has not received the routing table yet");
         let table = self.serving.tables.current().ok_or_else(no_table)?;
         let mut missing: BTreeSet<u64> = table.shards.iter().map(|shard| shard.group.0).collect();
         let deadline = self.deadline.min(self.node_deadline());
@@ -267,6 +266,10 @@ impl Coordinator {
         }
         (node, reply)
     }
+}
+
+pub(super) fn no_table() -> Error {
+    Error::not_ready("this node has not received the routing table yet")
 }
 
 /// The reply to a mark whose drain and hold rounds took `pause`.

@@ -237,6 +237,11 @@ impl Copies {
         serving: &Serving,
         request: &v1::ControlBackupRequest,
     ) -> Result<v1::ControlBackupReply, Error> {
+        let led = serving.host.cuts().prepare_mark();
+        if led.is_empty() {
+            // This node keeps no part, so its refusal could only hide the real obstacle.
+            return Ok(prepared(serving, &led));
+        }
         if !self.drains.lock().is_empty() || !self.holds.lock().is_empty() {
             return Err(Error::not_ready(IS_PAUSED));
         }
@@ -258,7 +263,7 @@ impl Copies {
         let refused = serving.snapshots.refused(&claims, &shared, engine.backlog() as u64);
         Ok(v1::ControlBackupReply {
             refused: refused.iter().map(|id| Bytes::copy_from_slice(id)).collect(),
-            ..prepared(serving, &serving.host.cuts().prepare_mark())
+            ..prepared(serving, &led)
         })
     }
 

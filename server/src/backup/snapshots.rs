@@ -213,9 +213,10 @@ impl BackupService {
         let shards = match cut {
             Ok(v1::TakeBackupReply { shards, .. }) => shards,
             Err(error) => {
+                tracing::info!(%error, ?pause, "failed to take a cut for snapshots");
                 refuse_all(waiters, error);
                 // Some leaders may have kept their part. The claims are the owners' own, so no close is refused.
-                drop(self.close_snapshots(serving, &coordinator.leaders(), claims, deadline));
+                drop(self.close_snapshots(serving, &coordinator.leaders(), claims));
                 coordinator.release().await;
                 return Ok(pause);
             }
@@ -229,7 +230,7 @@ impl BackupService {
             }
         }
         if !unwanted.is_empty() {
-            drop(self.close_snapshots(serving, &nodes, unwanted, deadline));
+            drop(self.close_snapshots(serving, &nodes, unwanted));
         }
         Ok(pause)
     }

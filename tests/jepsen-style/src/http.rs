@@ -197,6 +197,7 @@ fn reply_of(ask: &Ask, response: &Response<Bytes>) -> Result<Result<Reply, Error
             annulus_types::Error::overloaded_at(annulus_types::SNAPSHOTS, 0).kind
         }
         (412, Some("PreconditionFailed")) => ErrorKind::PreconditionFailed { current: None },
+        (500, Some("Internal")) => ErrorKind::Internal { id: json["message"].to_string() },
         (408 | 429 | 500 | 503 | 504 | 507, Some(kind)) => {
             ErrorKind::NotReady { reason: kind.to_owned() }
         }

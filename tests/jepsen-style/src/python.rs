@@ -211,6 +211,7 @@ fn error_of(class: &str, message: String) -> Error {
         "Compacted" => ErrorKind::Compacted { oldest: Revision(0) },
         "HistoryLost" => ErrorKind::HistoryLost,
         "BadRequest" => ErrorKind::BadRequest { field: "argument".to_owned(), message },
+        _ if message.contains("internal error") => ErrorKind::Internal { id: message },
         _ => ErrorKind::NotReady { reason: format!("{class}: {message}") },
     })
 }

@@ -15,6 +15,7 @@ use annulus_simulated::{SimDisk, SimWorld};
 use annulus_types::{NodeId, token_of};
 use annulus_wal::{Wal, Writer};
 use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
 use super::ms;
@@ -194,6 +195,16 @@ impl Cluster {
 
     pub fn node(&self, id: u8) -> Arc<Node> {
         Arc::clone(&self.nodes.lock()[&id].0)
+    }
+
+    /// Sums the series of the metric `name` at `node` that contain `label`.
+    pub async fn metric(&self, node: u8, name: &str, label: &str) -> usize {
+        let (network, mut page) = (self.env(CLIENT).network, String::new());
+        let mut stream = network.connect(&format!("{}:7402", host(node))).await.unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+        stream.read_to_string(&mut page).await.unwrap();
+        let series = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
     }
 
     /// Kills node `id` for good. Its peers get a connection reset, unless it is frozen.

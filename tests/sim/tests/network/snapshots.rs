@@ -182,6 +182,26 @@ async fn call_that_arrives_during_a_cut_gets_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_attempt_leaves_no_cut_behind() {
+    let (cluster, client) = start().await;
+    let key = slow_down_one_node(&cluster, &client, ms(40)).await;
+    let coordinator = (1..).zip(&cluster.keys).find(|(_, led)| **led == key).unwrap().0;
+    let slow = coordinator % 3 + 1;
+    let has_cut = async |node| cluster.metric(node, "annulus_snapshot_cuts", "").await > 0;
+    select! {
+        biased;
+        () = Box::pin(async { while !has_cut(slow).await {} }) => {}
+        _ = client.snapshot().ttl(ms(300_000)).into_future() => panic!("the attempt has ended"),
+    }
+    // Its reply is lost, and so is the first request to close.
+    cluster.world.cut(host(coordinator), host(slow), Cut::Reset);
+    sleep(ms(2_000)).await;
+    assert!(has_cut(slow).await && !has_cut(coordinator).await);
+    cluster.world.heal_all();
+    until("the slow node has closed its part", async || !has_cut(slow).await).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn cuts_with_a_slow_node_pause_writes_for_a_hundredth_of_the_time() {
     const LENGTH: Duration = ms(60_000);
     let (cluster, client) = start().await;

@@ -17,12 +17,11 @@ use annulus_server::intents::{Attempt, Part};
 use annulus_server::operation::{Finish, Op, Prepare};
 use annulus_types::{Error, NodeId, Token, token_of};
 use futures_util::future::join_all;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::network::cluster::{CLIENT, Cluster, addr, host};
+use crate::network::cluster::{CLIENT, Cluster, addr};
 use crate::network::ms;
 
 /// Polls every simulated millisecond at first, so that it misses no step of a transaction.
@@ -141,30 +140,21 @@ impl Bank {
         found.into_iter().map(|it| String::from_utf8(it.value.unwrap().into()).unwrap()).collect()
     }
 
-    /// Sums the series of the counter `name` at `node` that contain `label`.
-    pub async fn counter(&self, node: u8, name: &str, label: &str) -> usize {
-        let (network, mut page) = (self.cluster.env(CLIENT).network, String::new());
-        let mut stream = network.connect(&format!("{}:7402", host(node))).await.unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-        stream.read_to_string(&mut page).await.unwrap();
-        let series = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
-        series.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
-    }
-
     /// How many operations have waited for a lock at `node`.
     pub async fn waits(&self, node: u8) -> usize {
-        self.counter(node, "annulus_txn_waits_total", "").await
+        self.cluster.metric(node, "annulus_txn_waits_total", "").await
     }
 
     /// How many attempts have given up because of a lock, or of a turn that did not come. All nodes must be running.
     pub async fn conflicts(&self) -> usize {
-        let counts = [1, 2, 3].map(|node| self.counter(node, "annulus_txn_conflicts_total", ""));
+        let counts =
+            [1, 2, 3].map(|node| self.cluster.metric(node, "annulus_txn_conflicts_total", ""));
         join_all(counts).await.into_iter().sum()
     }
 
     /// How many steps of transactions `node` has received from other hosts.
     pub async fn steps(&self, node: u8) -> usize {
-        self.counter(node, "annulus_requests_total", "txn_step").await
+        self.cluster.metric(node, "annulus_requests_total", "txn_step").await
     }
 
     pub async fn reach_waits(&self, node: u8, count: usize) {
