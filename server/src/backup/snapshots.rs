@@ -30,6 +30,10 @@ const PAUSE_FACTOR: u32 = 100;
 /// The pause time that a coordinator can save up.
 const MAX_CREDIT: Duration = Duration::from_secs(2);
 const MIN_GAP: Duration = Duration::from_millis(200);
+/// While there is credit, a pause is followed by this many times its length, up to [`MAX_GAP`]. A loop of calls would
+/// otherwise spend the credit so fast that a busy cluster lost a tenth of its writes.
+const GAP_FACTOR: u32 = 50;
+const MAX_GAP: Duration = Duration::from_secs(1);
 /// A call waits for the next attempt only if it then has this much time left.
 const ATTEMPT_TIME: Duration = Duration::from_millis(100);
 const MAX_WAITING: usize = MAX_SNAPSHOTS / 2;
@@ -59,7 +63,8 @@ impl Pacer {
         self.obstacle = None;
         self.repaid = self.repaid.max(now) + pause * PAUSE_FACTOR;
         let overdrawn = (self.repaid - now).saturating_sub(MAX_CREDIT * PAUSE_FACTOR);
-        self.next_attempt = now + overdrawn.max(MIN_GAP).max(2 * pause);
+        let gap = (pause * GAP_FACTOR).clamp(MIN_GAP, MAX_GAP).max(2 * pause);
+        self.next_attempt = now + overdrawn.max(gap);
     }
 
     /// Refuses a call that cannot wait for the next attempt.
@@ -280,6 +285,16 @@ mod tests {
         }
         let short = Duration::from_micros(100);
         assert!(paused_in_an_hour(year, short) <= short * 5 * 3_600, "at most five per second");
+    }
+
+    #[test]
+    fn credit_is_spent_slowly_but_delays_no_call_for_long() {
+        for (pause_ms, gap_ms) in [(1, 200), (15, 750), (250, 1_000), (750, 1_500)] {
+            let now = Instant::now();
+            let mut pacer = Pacer::new(now);
+            pacer.charge(Duration::from_millis(pause_ms), now);
+            assert_eq!(pacer.next_attempt - now, Duration::from_millis(gap_ms), "{pause_ms} ms");
+        }
     }
 
     #[test]
