@@ -188,15 +188,21 @@ async fn failed_attempt_leaves_no_cut_behind() {
     let coordinator = (1..).zip(&cluster.keys).find(|(_, led)| **led == key).unwrap().0;
     let slow = coordinator % 3 + 1;
     let has_cut = async |node| cluster.metric(node, "annulus_snapshot_cuts", "").await > 0;
+    let capturing = async {
+        // The coordinator captures its shards and resumes writes. The slow node follows after 40 ms.
+        while pause_of_put(&client, &key, "").await.is_none() {}
+        sleep(ms(55)).await;
+    };
     select! {
         biased;
-        () = Box::pin(async { while !has_cut(slow).await {} }) => {}
+        () = Box::pin(capturing) => {}
         _ = client.snapshot().ttl(ms(300_000)).into_future() => panic!("the attempt has ended"),
     }
     // Its reply is lost, and so is the first request to close.
     cluster.world.cut(host(coordinator), host(slow), Cut::Reset);
     sleep(ms(2_000)).await;
-    assert!(has_cut(slow).await && !has_cut(coordinator).await);
+    assert!(!has_cut(coordinator).await, "the coordinator must have closed its part");
+    assert!(has_cut(slow).await, "the slow node must have captured its part");
     cluster.world.heal_all();
     until("the slow node has closed its part", async || !has_cut(slow).await).await;
 }
