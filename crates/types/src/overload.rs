@@ -43,10 +43,10 @@ const LATER_LIMITS: &[(&str, &str)] = &[
     ),
     (
         SNAPSHOTS,
-        "new snapshots are at their limit of one to five cuts per second or of pausing writes for 1% of the time, or open \
-         ones at a node's limit of 32 cuts (2 with sled), 4096 tokens or 1/8 of `memory`, or about half of that per user; \
-         close snapshots when you are done, open them less often, or allow a longer timeout; failed attempts also count, \
-         and `kvctl doctor` may show their cause",
+        "new snapshots are at their limit of at most five cuts per second, of pausing writes for 1% of the time or of \
+         2048 waiting calls, or open ones at a node's limit of 32 cuts (2 with sled), 4096 tokens or 1/8 of `memory`, or \
+         about half of that per user; close snapshots when you are done, open them less often, and retry later or with a \
+         longer timeout; failed attempts also count, and `kvctl doctor` may show their cause",
     ),
 ];
 
