@@ -45,18 +45,6 @@ impl Scenario {
         }
     }
 
-    fn introduction(self) -> &'static str {
-        match self {
-            Self::Put => {
-                "A client writes a key for the second time, directly to the leader of the key's group."
-            }
-            Self::Move => {
-                "Node 4 has joined a three-node cluster and replaces node 3 as a member of one group. Node 1\n\
-                 leads both that group and the manager. Pings, polls, reports and heartbeats are omitted."
-            }
-        }
-    }
-
     /// Runs the scenario and returns its message trace.
     ///
     /// # Errors
@@ -71,7 +59,7 @@ impl Scenario {
                 Self::Move => replica_moves(&world).await,
             };
             world.end().await;
-            Ok(format!("{}\n{TIMES}\n\n{}", self.introduction(), actual?))
+            actual
         })?
     }
 }
@@ -101,7 +89,10 @@ async fn put(world: &World) -> anyhow::Result<String> {
     let messages = messages(world);
     let relevant = messages[before..].iter().filter(|it| it.group.is_none_or(|id| id == group.0));
     // Replies to earlier messages may still be in flight.
-    Ok(text(relevant.skip_while(|message| message.from != Party::Host(client_host()))))
+    let trace = text(relevant.skip_while(|message| message.from != Party::Host(client_host())));
+    Ok(format!(
+        "A client writes a key for the second time, directly to the leader of the key's group.\n{TIMES}\n\n{trace}"
+    ))
 }
 
 /// Waits until all replicas of the group have the same applied index.
@@ -130,9 +121,20 @@ async fn replica_moves(world: &Arc<World>) -> anyhow::Result<String> {
         "no move completed"
     );
     let done = first().context("the completed move disappeared")?;
+    let replaced = NodeId(done.from.as_ref().context("the move replaces no member")?.node);
     let messages = messages(world);
     let relevant = messages.iter().filter(|it| it.group == Some(done.group));
-    Ok(text(relevant.skip_while(|it| it.from != Party::Manager)))
+    let relevant = relevant.skip_while(|it| it.from != Party::Manager);
+    // The manager's first command creates the new replica, and its second asks the leader to seed it.
+    let seed = relevant.clone().filter(|message| message.from == Party::Manager).nth(1);
+    let leader = name(seed.context("the manager sent no second command")?.to);
+    Ok(format!(
+        "Node {} has joined a three-node cluster and replaces node {} as a member of one group, whose leader\n\
+         is {leader}. Pings, polls, reports and heartbeats are omitted.\n{TIMES}\n\n{}",
+        node.0,
+        replaced.0,
+        text(relevant)
+    ))
 }
 
 /// Formats one line per message, with milliseconds since the first. Each manager command starts a paragraph. Identical,
