@@ -1,7 +1,7 @@
-//! `cargo xtask check`: runs rustfmt, clippy, rustdoc, [`tidy`] and [`cycles`], checks that the manual's reference
-//! pages are current, and stops at the first failure. `cargo xtask lint` runs the checks that need no build.
+//! `cargo xtask check`: runs rustfmt, clippy, rustdoc, [`tidy`], [`code_map`] and [`cycles`], checks that the manual's
+//! reference pages are current, and stops at the first failure. `cargo xtask lint` runs the checks that need no build.
 
-use crate::{cycles, deps, python, step, test, tidy};
+use crate::{code_map, cycles, deps, python, step, test, tidy};
 
 /// The test that compares the reference pages with the definitions of the commands and settings.
 const REFERENCE_TEST: &str = "reference_pages_are_current";
@@ -37,6 +37,7 @@ pub fn lint() -> anyhow::Result<()> {
 fn check_sources() -> anyhow::Result<()> {
     let root = step::root()?;
     step::timed("tidy", || step::report(&tidy::findings(&root)?))?;
+    step::timed("code map", || step::report(&code_map::findings(&root)?))?;
     step::timed("import cycles", || step::report(&cycles::findings(&root)?))?;
     step::run_cargo(&root, &["fmt", "--all", "--check"], &[])
 }

@@ -7,6 +7,7 @@
 mod bench;
 mod book;
 mod check;
+mod code_map;
 mod cycles;
 mod demo;
 mod deps;
