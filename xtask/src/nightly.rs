@@ -98,7 +98,7 @@ fn nightly(root: &Path, all: &[Check], options: &Options<'_>) -> Result<()> {
 
 fn list(root: &Path, checks: &[Check], record: &Record) -> Result<()> {
     let print = |[name, commit, age, duration, needs]: [&str; 5]| {
-        let line = format!("{name:28}{commit:9}{age:>10}{duration:>10}  {needs}");
+        let line = format!("{name:28}{commit:13}{age:>10}{duration:>10}  {needs}");
         writeln!(std::io::stdout(), "{}", line.trim_end())
     };
     print(["check", "passed on", "age", "duration", "needs"])?;
@@ -161,8 +161,11 @@ fn run_checks(
                 "cannot find {}; run .ci/install-nightly-tools",
                 missing_tools(root, check).join(", ")
             );
-            let commit = programs.commit(check)?;
-            notes.extend(run_command(root, name, &programs.command(check)?, LIMIT_S)?);
+            let mut commit = programs.commit(check)?;
+            if let Some(miss) = run_command(root, name, &programs.command(check)?, LIMIT_S)? {
+                notes.push(format!("{name} does not count for a release, because it {miss}"));
+                commit.push_str(record::SLOW);
+            }
             let seconds = started.elapsed().as_secs() - before_s;
             passed = Some((Pass { commit, time: SystemTime::now() }, seconds));
             Ok(())
@@ -218,7 +221,7 @@ fn missing_tools(root: &Path, check: &Check) -> Vec<&'static str> {
     check.tools.split_whitespace().filter(|tool| !is_found(*tool)).collect()
 }
 
-/// Runs a check with its output in a log. Returns a line if it has passed despite a missed timing bound.
+/// Runs a check with its output in a log. Returns the line in which it reports an excused miss of a timing bound.
 fn run_command(root: &Path, name: &str, line: &[OsString], limit_s: u32) -> Result<Option<String>> {
     fs::create_dir_all(root.join(LOGS))?;
     let path = format!("{LOGS}/{name}.log");
@@ -251,6 +254,5 @@ fn run_command(root: &Path, name: &str, line: &[OsString], limit_s: u32) -> Resu
     let last_line = log.trim_end().lines().last().unwrap_or("no output");
     ensure!(status.code() != Some(124), "{last_line} (stopped after {limit_s} s); see {path}");
     ensure!(status.success(), "{last_line} ({status}); see {path}");
-    let miss = log.lines().find(|line| line.starts_with(MISSED_BOUND));
-    Ok(miss.map(|line| format!("{name} is known to be noisy, and {line}")))
+    Ok(log.lines().find(|line| line.starts_with(MISSED_BOUND)).map(str::to_owned))
 }

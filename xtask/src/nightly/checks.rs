@@ -4,7 +4,7 @@
 //! so a new one cannot be forgotten. Both are found in the sources, so the list needs no build.
 //!
 //! A check whose timing bound is noisy gets `--allow-slow`. It then prints a miss and exits with 0, but only if
-//! everything else has passed. No other failure can be excused.
+//! everything else has passed. The record marks such a run, and no other failure can be excused.
 
 use std::fs;
 use std::path::Path;

@@ -15,6 +15,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::step;
 
 pub const FILE: &str = "tests/nightly.tsv";
+/// Follows the commit of a run that has missed a timing bound. It then matches no commit, and counts for no release.
+pub const SLOW: &str = "-slow";
 const HEADER: [&str; 4] = ["check", "commit", "time", "seconds"];
 
 #[derive(Clone, Debug, PartialEq)]

@@ -82,6 +82,19 @@ fn given_programs_run_without_a_build_and_name_the_commit() {
 }
 
 #[test]
+fn run_that_misses_its_timing_bound_is_marked_and_counts_for_no_release() {
+    let root = root_with("");
+    let checks = [Check::new("quick", "true"), Check::new("slow", &format!("echo {MISSED_BOUND}"))];
+    nightly(root.path(), &checks, &Options::default()).unwrap();
+
+    let record = Record::read(root.path()).unwrap();
+    let head = &record.pass("quick").unwrap().commit;
+    assert_eq!(record.pass("slow").unwrap().commit, format!("{head}-slow"));
+    assert!(record.has_passed_on("quick", head));
+    assert!(!record.has_passed_on("slow", head));
+}
+
+#[test]
 fn invalid_arguments_are_refused() {
     for line in ["--minutes 0", "--minutes", "--artifacts --programs bin", "--values-only"] {
         assert!(parse(&Vec::from_iter(line.split(' '))).is_none(), "{line}");
