@@ -18,6 +18,7 @@ use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied};
 pub(crate) use self::budget::RetryBudget;
 pub(crate) use self::throttle::Throttle;
 
+/// The first step of a call's backoff. It doubles with each pause, up to `MAX_BACKOFF`.
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 /// How long a node may process a read. It exceeds the duration of an election (1 s), so that the client does not

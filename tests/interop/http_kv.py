@@ -34,7 +34,7 @@ from support.waiting import TIMEOUT_S, wait_until
 from support.web import CERTS, CHROMIUM_FLAGS, WebCluster
 
 MIB = 1 << 20
-# The smallest budget, and the limit that docs/operations/limits.md gives for it.
+# The smallest budget, and the limit that docs/reference/memory.md gives for it.
 MEMORY, MAX_RSS_BYTES = "64MiB", 256 * MIB
 QUICK_S = 3
 SLOW_CLIENT_S = 15

@@ -59,7 +59,7 @@ LIMIT_S = 300
 
 WAITERS = 1_000
 LOCKS = 5
-# The smallest budget, and the limit that docs/operations/limits.md gives for it.
+# The smallest budget, and the limit that docs/reference/memory.md gives for it.
 MEMORY, MAX_RSS_BYTES = "64MiB", 256 * MIB
 QUICK_S = 3
 # With this many files, a node's HTTP port has 160 connections.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 /// The balance is kept in hundredths of a retry.
 const RETRY_COST: u64 = 100;
+/// Bounds the burst of retries that a client can save up. A new client starts with this balance.
 const MAX_BALANCE: u64 = 1_000 * RETRY_COST;
 /// The budget also earns one retry in this time, so that some calls keep looking for the end of an outage.
 const FREE_RETRY_INTERVAL_US: u64 = 10_000;

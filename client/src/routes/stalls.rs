@@ -21,6 +21,7 @@ const MIN_STALL_US: u64 = 25_000;
 const FACTOR: u64 = 3;
 /// The sum that any node may have. With the half-life, it lets a node stall reads for 2 to 5 % of the time.
 const ALLOWANCE_US: u64 = 200_000;
+/// A node's sum halves in this time, which decides how soon a slow node is tried again.
 const HALF_LIFE_US: f64 = 10_000_000.0;
 /// The allowance grows by the time that this many reads would lose on the way to a more distant replica.
 const DIVERTED_READS: u64 = 100;

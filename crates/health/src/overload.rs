@@ -14,6 +14,7 @@ use crate::finding::Finding;
 
 /// The share of a node's requests that it may refuse.
 const MAX_REFUSED_PERCENT: u64 = 1;
+/// A node is judged only if its first and last readings are at least this far apart.
 const MIN_PERIOD_MS: u64 = 1_000;
 const REMEDY: &str = "Send fewer calls, or add nodes or cores. If only some nodes refuse calls, look for a hot key \
     with `kvctl hot`.";

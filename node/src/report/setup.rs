@@ -19,6 +19,7 @@ use crate::local::Local;
 use crate::memory_limit_bytes;
 use crate::view::ClusterView;
 
+/// The pause between checks of the data directory, the memory limit and the files that the next start would read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_PROBLEMS: usize = 16;

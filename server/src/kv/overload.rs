@@ -26,6 +26,7 @@ use crate::serving::Serving;
 
 /// The most open calls that the connection of a light caller has.
 const MAX_LIGHT_CALLS: usize = 32;
+/// The pause that a refusal asks of a light caller, or of a call that merely has too little time left.
 const SHORT_RETRY_MS: u32 = 20;
 /// A call with less time, besides its round trips, may fail on a node that has room. Its refusal says nothing about
 /// the load.

@@ -48,6 +48,7 @@ const MAX_TRIMMED_BYTES_PER_ENTRY: usize = 16 * 1024 * 1024;
 const MAX_REWRITTEN_BYTES_PER_ENTRY: u64 = 4 * 1024 * 1024;
 /// Larger values are not prefetched, because they would not stay in the engine's block cache.
 const MAX_PREFETCHED_VALUE_BYTES: u64 = 64 * 1024;
+/// An entry with operations may remove this many expired keys and writers, however few keys the operations have.
 const LIGHT_MIN_EXPIRIES: usize = 32;
 
 struct DecodedOp {

@@ -41,6 +41,7 @@ use crate::stored::command::splits::{is_approved, is_enabled, spreads_leaders};
 use crate::stored::state::{StateExt, is_up};
 
 const SPACE_RETRY_MS: u64 = 5_000;
+/// A vote of the manager moves to another zone once the same step has been possible for this long.
 const SPREAD_AFTER_MS: u64 = 10_000;
 /// The longer delay applies if a move of the manager's group has ended within [`RECENT_MS`].
 const SPREAD_AGAIN_AFTER_MS: u64 = 60_000;

@@ -21,6 +21,7 @@ use annulus_types::limits::TXN_BYTES;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+/// The most jobs that commit together. The jobs of a batch that is split get a lower limit.
 const MAX_BATCH_JOBS: usize = 128;
 /// A batch takes a job with further keys only within these two limits.
 const MAX_BATCH_KEYS: usize = 500;

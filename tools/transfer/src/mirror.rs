@@ -39,6 +39,7 @@ use crate::connection::{Connection, check_reports_leases};
 use crate::{quotas, standby};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How often a running mirror checks for a loop, an unfinished copy into the source, and a recovered target.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Ends every error that mentions `--reset`, because the target may have the only copy.

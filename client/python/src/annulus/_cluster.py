@@ -56,6 +56,7 @@ Token = str | Callable[[], str]
 
 _DISAGREEMENT_PAUSE_S = 0.25
 _MAX_TOKEN_BYTES = 32 << 10
+# A renewal that is refused as overloaded is repeated within this time, even if the node asks for a longer pause.
 _MAX_RENEWAL_PAUSE_S = 0.1
 _PROBE_INTERVAL_S = 4.0
 _WARNING_INTERVAL_S = 60.0

@@ -30,8 +30,10 @@ from ._runtime import Runtime, now
 _log = logging.getLogger("annulus")
 # A client that makes a few calls and closes needs no spares.
 _FIRST_REFRESH_S = 1.0
+# The pause between refreshes, unless the client has failed over. It is also the first backoff of a survey.
 _REFRESH_INTERVAL_S = 30.0
 _MIN_INTERVAL_S = 3.0
+# The longest backoff before a survey in which a probe failed is repeated.
 _MAX_BACKOFF_S = 600.0
 _MAX_SPARES = 3
 _MAX_GIVEN_PROBES = 8

@@ -26,6 +26,7 @@ FIELDS = {
     "Kv/Txn": "txn",
     "Kv/Expire": "expire",
 }
+# A larger request is sent as a unary call, even by a busy client.
 MAX_CALL_BYTES = 64 << 10
 _MAX_BYTES = 256 << 10
 _MAX_CALLS = 1024

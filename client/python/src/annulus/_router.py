@@ -39,8 +39,10 @@ _SLOW_NAME_TIMEOUT_S = 15.0
 _PROBE_WAIT_S = 0.1
 # A call that is cancelled after this long counts as a timeout, as `asyncio.timeout` would otherwise hide a silent node.
 MIN_SILENCE_S = 0.02
+# After a link fails, its node's calls are forwarded for this long. Further failures double that, up to the maximum.
 _MIN_BACKOFF_S = 0.25
 _MAX_BACKOFF_S = 10.0
+# How long reads that need no leader keep going to the replicas that the endpoint chose.
 _REPLICA_CHOICE_S = 30.0
 _CLOSE_WAIT_S = 0.5
 

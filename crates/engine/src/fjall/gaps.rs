@@ -16,6 +16,7 @@ use super::buffer::Generation;
 use crate::common::directed;
 use crate::{EngineError, Row, key};
 
+/// Beyond this number, the oldest gap is forgotten, and scans step over its tombstones again.
 const MAX_GAPS: usize = 256;
 /// A new gap passes on at most this many parts to each later snapshot.
 const MAX_PARTS: usize = 8;

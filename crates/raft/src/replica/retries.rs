@@ -10,6 +10,7 @@ use tokio::time::Instant;
 const MIN_DELAY: Duration = Duration::from_millis(250);
 /// The longest backoff after a failed check. Checks are cheap, and a receiver that freed space should not wait long.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(8);
+/// The longest backoff after a failed export or transfer, which costs far more to repeat than a check.
 const MAX_EXPORT_DELAY: Duration = Duration::from_secs(60);
 /// How long an export corrects later estimates. The rows that an estimate misses, such as history, may have expired.
 const CORRECTION_TTL: Duration = Duration::from_secs(600);

@@ -37,6 +37,7 @@ Exit codes:
   1  at least one warning or critical finding
 See `kvctl --help` for the other codes.";
 
+/// The most samples that the rules see. If a problem appears meanwhile, newer samples replace the oldest.
 const SAMPLES: usize = 4;
 /// An idle node probes its disk at most once a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1_050);

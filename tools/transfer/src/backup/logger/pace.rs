@@ -19,6 +19,7 @@ const UNKNOWN_PAUSE_WAIT: Duration = Duration::from_secs(5);
 /// A stopping logger repeats an attempt this soon, if it has paused no longer than a collision with another mark does.
 const QUICK_RETRY: Duration = Duration::from_millis(100);
 const NEGLIGIBLE_PAUSE: Duration = Duration::from_millis(10);
+/// The least wait between two attempts at a backup. It doubles with each recent backup or failure.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(1);
 const MAX_BACKUP_DELAY: Duration = Duration::from_secs(300);
 /// After this time without the need for a backup, the earlier ones no longer count.
