@@ -76,8 +76,9 @@ fn parse<'a>(args: &[&'a str]) -> Option<Options<'a>> {
 
 fn nightly(root: &Path, all: &[Check], options: &Options<'_>) -> Result<()> {
     let record = Record::read(root)?;
+    let is_plain = |pass: &&Pass| !pass.commit.ends_with(record::SLOW);
     let mut checks = checks::select(all, &options.names)?;
-    checks.sort_by_key(|check| record.pass(&check.name).map(|pass| pass.time));
+    checks.sort_by_key(|check| record.pass(&check.name).filter(is_plain).map(|pass| pass.time));
     let result = if options.is_listing {
         list(root, &checks, &record)
     } else {

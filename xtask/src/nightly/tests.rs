@@ -95,6 +95,18 @@ fn run_that_misses_its_timing_bound_is_marked_and_counts_for_no_release() {
 }
 
 #[test]
+fn run_that_missed_its_timing_bound_is_repeated_first() {
+    let root =
+        root_with("older old 2020-01-01T00:00:00Z 9000\nslow old-slow 2020-01-02T00:00:00Z 9000");
+    let checks = [Check::new("older", "true"), Check::new("slow", "true")];
+    nightly(root.path(), &checks, &parse(&["--minutes", "1"]).unwrap()).unwrap();
+
+    let record = Record::read(root.path()).unwrap();
+    assert_eq!(record.pass("older").unwrap().commit, "old");
+    assert_ne!(record.pass("slow").unwrap().commit, "old-slow");
+}
+
+#[test]
 fn invalid_arguments_are_refused() {
     for line in ["--minutes 0", "--minutes", "--artifacts --programs bin", "--values-only"] {
         assert!(parse(&Vec::from_iter(line.split(' '))).is_none(), "{line}");
