@@ -328,7 +328,9 @@ def check_rolling_restart(options: argparse.Namespace, cleanup: ExitStack, move:
         "put with an id": partial(outcome, "PUT", "/v1/kv/b", b"value", has_id=True),
         "increment": partial(outcome, "POST", "/v1/txn", INCREMENT),
     }
-    assert_served(call_while_rolling(cluster, calls), succeed(NGINX_PORT, "GET", "/v1/kv/count"))
+    # nginx keeps a name's addresses for up to 2 s, so the manual asks for this pause if they change.
+    results = call_while_rolling(cluster, calls, pause_s=3 if move else 0)
+    assert_served(results, succeed(NGINX_PORT, "GET", "/v1/kv/count"))
     assert succeed(NGINX_PORT, "GET", "/v1/kv?key=a//%25") == "value"
     print("ok: reads and writes pass through quick rolling restarts")
 

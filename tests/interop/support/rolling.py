@@ -79,14 +79,17 @@ class RollingCluster:
 
         wait_until(f"node {node} is ready", is_ready, ignoring=OSError)
 
-    def roll(self) -> None:
+    def roll(self, pause_s: float) -> None:
         for node in NODES:
             self.stop(node)
             self.start(node)
             self.wait_until_ready(node)
+            time.sleep(pause_s)
 
 
-def call_while_rolling(cluster: RollingCluster, calls: Mapping[str, Call]) -> dict[str, Counter[str]]:
+def call_while_rolling(
+    cluster: RollingCluster, calls: Mapping[str, Call], pause_s: float = 0
+) -> dict[str, Counter[str]]:
     """Repeats each call in its own thread through several rolling restarts, and counts its results."""
     results: dict[str, Counter[str]] = {name: Counter() for name in calls}
     is_done = threading.Event()
@@ -109,7 +112,7 @@ def call_while_rolling(cluster: RollingCluster, calls: Mapping[str, Call]) -> di
             wait_for_successes()
             started = time.monotonic()
             for _ in range(ROUNDS):
-                cluster.roll()
+                cluster.roll(pause_s)
             print(f"{ROUNDS * len(NODES)} restarts took {time.monotonic() - started:.0f} s")
             wait_for_successes()
         finally:
