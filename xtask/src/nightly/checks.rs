@@ -172,8 +172,7 @@ const TABLE: &[Check<&str>] = &[
     check("python-released", "cargo xtask python released COMMIT --program NEW").with("git"),
     check("redis", "HARNESS run --via redis --seconds 12 --workload register,counter,bank \
                     --think-ms 20 --clients 4 --nemesis kill,isolate"),
-    // One pause of a shared disk exceeds the bound on the p99; see docs/performance.md#node-catch-up.
-    check("refill", "HARNESS refill --puts 7000 --keys 500 --allow-slow"),
+    check("refill", "HARNESS refill --puts 7000 --keys 500"),
     // With its defaults, the scenario reverses only a change between three and five voters.
     check("replication-1-3", "HARNESS replication --factors 1,3"),
     check("restarts", "HARNESS restarts --puts 8000 --keys 500 --kills 3"),

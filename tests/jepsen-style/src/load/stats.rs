@@ -110,6 +110,10 @@ pub struct Span {
 }
 
 impl Span {
+    pub fn p90(&self) -> Duration {
+        Duration::from_micros(self.latencies.quantiles_us([900])[0])
+    }
+
     pub fn p99(&self) -> Duration {
         Duration::from_micros(self.latencies.quantiles_us([990])[0])
     }

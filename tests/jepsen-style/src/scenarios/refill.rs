@@ -3,8 +3,9 @@
 //! An open loop of puts and gets is measured before, during and after the catch-up, which begins once the returning
 //! node serves. That node leads no group, so leader changes do not affect the latencies.
 //!
-//! Pass criteria: each group's snapshot is sent once, no node uses more than 64 MiB above its idle memory, p99 during
+//! Pass criteria: each group's snapshot is sent once, no node uses more than 64 MiB above its idle memory, p90 during
 //! the catch-up is at most 10 ms or twice the lower of the other two, no operation fails, and all replicas are equal.
+//! The p99 is only reported. In a span of a few seconds, a single pause of the disk decides it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,8 +26,8 @@ use crate::program::Program;
 const AWAY: u16 = 3;
 const MAX_EXTRA_MIB: u64 = 64;
 const MAX_SLOWDOWN: u32 = 2;
-/// A p99 up to this long always passes, because twice a normal one can be shorter than a scheduler's time slice.
-const MIN_P99_BOUND: Duration = Duration::from_millis(10);
+/// A p90 up to this long always passes, because twice a normal one can be shorter than a scheduler's time slice.
+const MIN_P90_BOUND: Duration = Duration::from_millis(10);
 /// Upper bound on a snapshot's overhead per key, for the key, version and checksum.
 const ROW_BYTES: u64 = 80;
 /// Duration of the baseline measurements before and after the catch-up.
@@ -73,7 +74,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     flood.join().await?;
 
     let mut load = Load::start(Spec::open_loop(options.rate, 1), vec![client.clone()]);
-    let before = baseline_p99(cluster, &[1, 2], &load).await?;
+    let before = baseline_p90(cluster, &[1, 2], &load).await?;
     let idle = [cluster.gauges(1)?.resident_mib, cluster.gauges(2)?.resident_mib, idle_away];
     cluster.start_node(AWAY)?;
     wait_until("the node is serving", READY, || async { !applied(&client, AWAY).await.is_empty() })
@@ -83,7 +84,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     let began = Instant::now();
     let peaks = wait_caught_up(cluster, &client).await?;
     let (took, during) = (began.elapsed(), load.begin_span());
-    let after = baseline_p99(cluster, &[1, 2, AWAY], &load).await?;
+    let after = baseline_p90(cluster, &[1, 2, AWAY], &load).await?;
     load.finish(&client).await?;
     load.ensure_no_failures()?;
 
@@ -99,9 +100,10 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         sent >> 20
     );
     println!(
-        "p99 latency before the catch-up {before:.1?}, during {:.1?}, after {after:.1?}; max {during}",
-        during.p99()
+        "p90 latency before the catch-up {before:.1?}, during {:.1?}, after {after:.1?}",
+        during.p90()
     );
+    println!("p99 latency during the catch-up {:.1?}; max {during}", during.p99());
     println!("MiB resident by node: idle {idle:?}, peak during the catch-up {peaks:?}");
     flood.finish(&client).await?;
     for group in &client.routes().await?.groups {
@@ -115,16 +117,16 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     let is_memory_bounded =
         idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MAX_EXTRA_MIB);
     ensure!(is_memory_bounded, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
-    let bound = MIN_P99_BOUND.max(before.min(after) * MAX_SLOWDOWN);
+    let bound = MIN_P90_BOUND.max(before.min(after) * MAX_SLOWDOWN);
     ensure!(
-        during.p99() <= bound,
-        MissedBound(format!("p99 latency during the catch-up is more than {bound:.1?}"))
+        during.p90() <= bound,
+        MissedBound(format!("p90 latency during the catch-up is more than {bound:.1?}"))
     );
     Ok(())
 }
 
-/// Waits for compactions on `nodes` to finish, then measures the baseline p99.
-async fn baseline_p99(cluster: &Cluster, nodes: &[u16], load: &Load) -> Result<Duration> {
+/// Waits for compactions on `nodes` to finish, then measures the baseline p90.
+async fn baseline_p90(cluster: &Cluster, nodes: &[u16], load: &Load) -> Result<Duration> {
     let written =
         || nodes.iter().map(|node| Ok(cluster.gauges(*node)?.written_mib)).sum::<Result<u64>>();
     wait_for("compactions finish (try a lower --rate)", 3 * READY, || async {
@@ -137,7 +139,7 @@ async fn baseline_p99(cluster: &Cluster, nodes: &[u16], load: &Load) -> Result<D
     .await?;
     load.begin_span();
     sleep(SPAN).await;
-    Ok(load.begin_span().p99())
+    Ok(load.begin_span().p90())
 }
 
 /// Returns the applied index of each group on a node, or an empty map if the node does not respond.
