@@ -76,9 +76,11 @@ fn parse<'a>(args: &[&'a str]) -> Option<Options<'a>> {
 
 fn nightly(root: &Path, all: &[Check], options: &Options<'_>) -> Result<()> {
     let record = Record::read(root)?;
-    let is_plain = |pass: &&Pass| !pass.commit.ends_with(record::SLOW);
     let mut checks = checks::select(all, &options.names)?;
-    checks.sort_by_key(|check| record.pass(&check.name).filter(is_plain).map(|pass| pass.time));
+    checks.sort_by_key(|check| {
+        let pass = record.pass(&check.name).filter(|pass| !pass.is_slow());
+        pass.map(|pass| pass.time)
+    });
     let result = if options.is_listing {
         list(root, &checks, &record)
     } else {
@@ -145,6 +147,7 @@ fn run_checks(
     let programs = Programs::prepare(root, &runnable, options.source, options.old)?;
 
     let started = Instant::now();
+    let mut ran = 0;
     let mut passes = 0;
     let mut problems = Vec::new();
     for check in &checks {
@@ -171,9 +174,12 @@ fn run_checks(
             passed = Some((Pass { commit, time: SystemTime::now() }, seconds));
             Ok(())
         });
-        match result {
-            Ok(()) => passes += 1,
-            Err(error) => problems.push(format!("{name} failed: {error:#}")),
+        ran += 1;
+        if let Err(error) = result {
+            problems.push(format!("{name} failed: {error:#}"));
+        }
+        if passed.as_ref().is_some_and(|(pass, _)| !pass.is_slow()) {
+            passes += 1;
         }
         if check.needs_old_release() && !programs.is_old_release(&record::previous_release(root)?) {
             notes.push(format!(
@@ -183,7 +189,6 @@ fn run_checks(
             Record::store(root, name, passed)?;
         }
     }
-    let ran = passes + problems.len();
     if ran < checks.len() {
         notes.push(format!("{} more did not fit into --minutes", checks.len() - ran));
     }

@@ -25,6 +25,12 @@ pub struct Pass {
     pub time: SystemTime,
 }
 
+impl Pass {
+    pub fn is_slow(&self) -> bool {
+        self.commit.ends_with(SLOW)
+    }
+}
+
 #[derive(Debug, PartialEq)]
 struct Row {
     pass: Option<Pass>,

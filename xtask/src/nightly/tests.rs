@@ -83,14 +83,15 @@ fn given_programs_run_without_a_build_and_name_the_commit() {
 
 #[test]
 fn run_that_misses_its_timing_bound_is_marked_and_counts_for_no_release() {
-    let root = root_with("");
-    let checks = [Check::new("quick", "true"), Check::new("slow", &format!("echo {MISSED_BOUND}"))];
-    nightly(root.path(), &checks, &Options::default()).unwrap();
+    let root = root_with("long old 2020-01-01T00:00:00Z 9000");
+    let checks = [Check::new("long", "true"), Check::new("slow", &format!("echo {MISSED_BOUND}"))];
+    nightly(root.path(), &checks, &parse(&["--minutes", "1"]).unwrap()).unwrap();
 
     let record = Record::read(root.path()).unwrap();
-    let head = &record.pass("quick").unwrap().commit;
+    let head = &record.pass("long").unwrap().commit;
+    assert_ne!(head, "old", "the slow check has starved the long one");
     assert_eq!(record.pass("slow").unwrap().commit, format!("{head}-slow"));
-    assert!(record.has_passed_on("quick", head));
+    assert!(record.has_passed_on("long", head));
     assert!(!record.has_passed_on("slow", head));
 }
 
