@@ -124,7 +124,7 @@ async fn replica_moves(world: &Arc<World>) -> anyhow::Result<String> {
     let replaced = NodeId(done.from.as_ref().context("the move replaces no member")?.node);
     let messages = messages(world);
     let relevant = messages.iter().filter(|it| it.group == Some(done.group));
-    let relevant = relevant.skip_while(|it| it.from != Party::Manager);
+    let relevant = relevant.skip_while(|message| message.from != Party::Manager);
     // The manager's first command creates the new replica, and its second asks the leader to seed it.
     let seed = relevant.clone().filter(|message| message.from == Party::Manager).nth(1);
     let leader = name(seed.context("the manager sent no second command")?.to);
