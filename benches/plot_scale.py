@@ -2,7 +2,8 @@
 
     python benches/plot_scale.py results.json docs/images/scale.png
 
-Each point is the median of the rates that count. Other rates are left out, and listed on standard error.
+Each point is the median of the rates that count, at the best number of calls in flight for that size. The points are
+also printed. Rates that do not count are left out, and listed on standard error.
 """
 
 import argparse
@@ -27,14 +28,18 @@ def plot(sources: list[Path], target: Path) -> None:
     quotas = {run["cpu_percent"] for run in runs}
     if len(quotas) > 1:
         sys.exit("the runs have different CPU quotas")
-    rates: dict[tuple[str, str], dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
+    rounds: dict[tuple[str, str, int, int], list[float]] = defaultdict(list)
     for sample in (sample for run in runs for sample in run["samples"] if sample["stage"] in LINES):
         if sample["objection"]:
             print("left out {call}, {stage}, {nodes} nodes: {objection}".format(**sample), file=sys.stderr)
         else:
-            rates[sample["call"], sample["stage"]][sample["nodes"]].append(sample["report"]["throughput"])
-    if not rates:
+            report = sample["report"]
+            rounds[sample["call"], sample["stage"], sample["nodes"], report["in_flight"]].append(report["throughput"])
+    if not rounds:
         sys.exit("no rate counts")
+    rates: dict[tuple[str, str], dict[int, float]] = defaultdict(dict)
+    for (call, stage, nodes, _), throughputs in rounds.items():
+        rates[call, stage][nodes] = max(rates[call, stage].get(nodes, 0), statistics.median(throughputs))
     calls = [call for call in CALLS if any((call, stage) in rates for stage in LINES)]
     sizes = sorted({nodes for line in rates.values() for nodes in line})
     # The sizes of etcd's clusters would crowd the labels.
@@ -44,8 +49,8 @@ def plot(sources: list[Path], target: Path) -> None:
     for number, call in enumerate(calls, 1):
         axes = figure.add_subplot(1, len(calls), number, title=CALLS[call], xlabel="nodes", xticks=ticks)
         for stage, (label, style) in LINES.items():
-            points = sorted((nodes, statistics.median(rounds)) for nodes, rounds in rates[call, stage].items())
-            if points:
+            if points := sorted(rates[call, stage].items()):
+                print(f"{CALLS[call]}, {label}:", ", ".join(f"{rate:,.0f} on {nodes} nodes" for nodes, rate in points))
                 (legend[label],) = axes.plot(*zip(*points, strict=True), marker="o", label=label, **style)
         axes.set_xlim(0, sizes[-1] + 1)
         axes.set_ylim(0, axes.get_ylim()[1] * 1.05)

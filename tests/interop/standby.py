@@ -185,7 +185,7 @@ def compare_sources(options: argparse.Namespace, cleanup: ExitStack) -> Service:
     logger.reach(0)
     reports: dict[str, list[tuple[Any, Any]]] = {"plain": [], "logged": []}
     for cluster in [plain, logged, logged, plain]:
-        full = cluster.kvctl(f"bench --workload put --keep --in-flight 256 --seconds {math.ceil(options.seconds / 3)}")
+        full = cluster.kvctl(f"bench --workload put --keep --in-flight 256 --seconds {options.seconds}")
         with ThreadPoolExecutor(1) as thread:
             paced = thread.submit(
                 cluster.kvctl, f"bench --workload put --keep --rate {rate} --seconds {options.seconds}"
@@ -295,7 +295,7 @@ def measure_cost(options: argparse.Namespace, cleanup: ExitStack) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rate", type=positive, help="writes per second; default: 200 for faults, and 10000 for cost")
-    parser.add_argument("--seconds", type=positive, default=10, help="the length of a paced run; default: %(default)s")
+    parser.add_argument("--seconds", type=positive, default=10, help="the length of each run; default: %(default)s")
     options = parse_options(parser, {"faults": check_faults, "cost": measure_cost})
     install_client()
     run_parts(options)
