@@ -31,8 +31,10 @@ HARNESS = "target/dist/annulus-harness"
 PYTHON = shlex.quote(sys.executable)
 ROUND = f"--program {NODE} --rounds 1 --seconds 30"
 COMPARE = f"{BENCH} compare {ROUND}"
-SCALE = f"{BENCH} scale {ROUND} --cpu-percent 5"
-SIZES = f"{SCALE} --phases healthy,etcd --members 3"
+SCALE = f"{BENCH} scale {ROUND}"
+# The percentage of a core at which twelve nodes and their load still leave two cores partly idle.
+QUOTAS = {"put": 8, "cp-get": 5, "txn": 12}
+SCALE_RUNS = {(call, in_flight): f"{OUT}/scale-{call}-{in_flight}.json" for call in QUOTAS for in_flight in [256, 1024]}
 
 BUILDS = [
     "cargo build --locked --profile dist -p annulus -p annulus-benches -p annulus-harness "
@@ -51,17 +53,21 @@ PARTS = {
     "lone-put": [f"{COMPARE} --systems annulus,etcd,redis --workloads put --in-flight 1"],
     "python": [f"{PYTHON} benches/python.py ENDPOINT --in-flight 256 --seconds 30"],
     "scale": [
-        f"{SIZES} --workloads txn --in-flight 64 --json {OUT}/scale-64.json",
-        f"{SIZES} --workloads put,cp-get,txn --in-flight 256 --json {OUT}/scale-256.json",
-        f"{SIZES} --workloads put,cp-get,txn --in-flight 1024 --json {OUT}/scale-1024.json",
-        f"{PYTHON} benches/plot_scale.py {OUT}/scale-64.json {OUT}/scale-256.json {OUT}/scale-1024.json "
-        "docs/images/scale.png",
+        *(
+            f"{SCALE} --phases healthy,etcd --members 3 --workloads {call} --cpu-percent {QUOTAS[call]} "
+            f"--in-flight {in_flight} --json {path}"
+            for (call, in_flight), path in SCALE_RUNS.items()
+        ),
+        f"{PYTHON} benches/plot_scale.py {' '.join(SCALE_RUNS.values())} docs/images/scale.png",
     ],
-    "dead-node": [f"{SCALE} --phases healthy,dead --nodes 6 --workloads put,cp-get"],
-    "join": [f"{SCALE} --phases paced-join"],
-    "overload": [f"{BENCH} overload --program {NODE} --phases steps --nodes 3 --multiples 2,0.7 --step-seconds 45"],
+    "dead-node": [f"{SCALE} --phases healthy,dead --nodes 6 --workloads put,cp-get --cpu-percent 8"],
+    "join": [f"{SCALE} --phases paced-join --cpu-percent 8"],
+    "overload": [
+        f"{BENCH} overload --program {NODE} --phases steps --nodes 3 --cpu-percent 8 --multiples 2,0.7 "
+        "--step-seconds 45"
+    ],
     "beyond-memory": [f"{COMPARE} --systems annulus,etcd --memory-limit 256MiB --value-bytes 4096 --in-flight 256"],
-    "many-keys": [f"{COMPARE} --systems annulus --keys 10000000 --in-flight 1000"],
+    "many-keys": [f"{COMPARE} --systems annulus --keys 5000000 --in-flight 1000"],
     "transactions": [f"{BENCH} transfer {ROUND}", f"{BENCH} transfer {ROUND} --accounts 10"],
     "watches": [f"{BENCH} watch {ROUND} --burst 100000"],
     "scans": [f"{BENCH} scan --program {NODE} --keys 300000"],

@@ -25,9 +25,10 @@ LINES = {
 
 def plot(sources: list[Path], target: Path) -> None:
     runs = [json.loads(source.read_text()) for source in sources]
-    quotas = {run["cpu_percent"] for run in runs}
-    if len(quotas) > 1:
-        sys.exit("the runs have different CPU quotas")
+    pairs = {(sample["call"], run["cpu_percent"]) for run in runs for sample in run["samples"]}
+    quotas = dict(pairs)
+    if len(quotas) < len(pairs):
+        sys.exit("the runs have different CPU quotas for the same call")
     rounds: dict[tuple[str, str, int, int], list[float]] = defaultdict(list)
     for sample in (sample for run in runs for sample in run["samples"] if sample["stage"] in LINES):
         if sample["objection"]:
@@ -47,7 +48,8 @@ def plot(sources: list[Path], target: Path) -> None:
     figure = Figure(figsize=(8, 3.2), layout="constrained")
     legend = {}
     for number, call in enumerate(calls, 1):
-        axes = figure.add_subplot(1, len(calls), number, title=CALLS[call], xlabel="nodes", xticks=ticks)
+        title = f"{CALLS[call]}, {quotas[call]}% of a core"
+        axes = figure.add_subplot(1, len(calls), number, title=title, xlabel="nodes", xticks=ticks)
         for stage, (label, style) in LINES.items():
             if points := sorted(rates[call, stage].items()):
                 print(f"{CALLS[call]}, {label}:", ", ".join(f"{rate:,.0f} on {nodes} nodes" for nodes, rate in points))
@@ -56,7 +58,7 @@ def plot(sources: list[Path], target: Path) -> None:
         axes.set_ylim(0, axes.get_ylim()[1] * 1.05)
         axes.yaxis.set_major_formatter("{x:,.0f}")
         axes.spines[["top", "right"]].set_visible(False)
-    figure.suptitle(f"Calls per second, on one machine with {quotas.pop()}% of a core per node")
+    figure.suptitle("Calls per second, on one machine with a CPU quota per node")
     figure.legend(handles=list(legend.values()), loc="outside lower center", ncols=len(legend), frameon=False)
     figure.savefig(target, metadata={"Software": None})
 
