@@ -3,7 +3,8 @@
     python benches/performance.py [PART ...]
 
 Run it as root on an idle Linux machine. It needs cc, etcd and Valkey on PATH, and the packages matplotlib and
-./client/python. Each part writes its tables to target/performance/PART.log.
+./client/python. Each part writes its tables to target/performance/PART.log. A part that fails does not stop the
+others. `join` fails if a single put does, which is likely on nodes this small, but still prints its figures.
 """
 
 import argparse
@@ -30,16 +31,18 @@ BENCH = "target/dist/annulus-bench"
 HARNESS = "target/dist/annulus-harness"
 PYTHON = shlex.quote(sys.executable)
 ROUND = f"--program {NODE} --rounds 1 --seconds 30"
-COMPARE = f"{BENCH} compare {ROUND}"
+COMPARE = f"{BENCH} compare {ROUND} --redis valkey-server"
 SCALE = f"{BENCH} scale {ROUND}"
 # The percentage of a core at which twelve nodes and their load still leave two cores partly idle.
 QUOTAS = {"put": 8, "cp-get": 5, "txn": 12}
 SCALE_RUNS = {(call, in_flight): f"{OUT}/scale-{call}-{in_flight}.json" for call in QUOTAS for in_flight in [256, 1024]}
 
+TOOLS = ["cc", "etcd", "redis-benchmark", "valkey-cli", "valkey-server"]
+BUILD = "cargo build --locked --target-dir target"
 BUILDS = [
-    "cargo build --locked --profile dist -p annulus -p annulus-benches -p annulus-harness "
+    f"{BUILD} --profile dist -p annulus -p annulus-benches -p annulus-harness "
     "--features annulus-benches/compare --bin annulus --bin annulus-bench --bin annulus-harness",
-    "cargo build --locked --release -p annulus --bin annulus",
+    f"{BUILD} --release -p annulus --bin annulus",
 ]
 
 # ENDPOINT stands for a new dev cluster.
@@ -103,7 +106,7 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := [part for part in args.parts if part not in PARTS]:
         parser.error(f"no part is named {unknown[0]!r}; choose from {', '.join(PARTS)}")
-    missing = [tool for tool in ["cc", "etcd", "redis-server", "valkey-server"] if not shutil.which(tool)]
+    missing = [tool for tool in TOOLS if not shutil.which(tool)]
     missing += [package for package in ["matplotlib", "annulus"] if not importlib.util.find_spec(package)]
     if missing:
         parser.error(f"{', '.join(missing)} must be installed first; see --help")

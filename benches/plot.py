@@ -17,6 +17,7 @@ NAMES = {
     "annulus": "Rust client",
     "annulus_unary": "stock stubs at the leader",
     "annulus_forwarded": "stock stubs, forwarded",
+    "redis": "Valkey, without pipelining",
 }
 
 
@@ -30,7 +31,7 @@ def plot(sources: list[Path], target: Path) -> None:
     figure = Figure(figsize=(8, 1.4 * len(panels)), layout="constrained")
     for number, ((workload, in_flight), rates) in enumerate(panels.items(), 1):
         axes = figure.add_subplot(len(panels), 1, number, xticks=[], frame_on=False)
-        colours = ["tab:blue" if subject in NAMES else "tab:gray" for subject in rates]
+        colours = ["tab:blue" if subject.startswith("annulus") else "tab:gray" for subject in rates]
         medians = [statistics.median(rounds) for rounds in rates.values()]
         bars = axes.barh([NAMES.get(subject, subject) for subject in rates], medians, color=colours)
         axes.bar_label(bars, [f"{float(f'{median:.3g}'):,.0f}" for median in medians], padding=3)

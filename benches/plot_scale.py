@@ -25,7 +25,7 @@ LINES = {
 
 def plot(sources: list[Path], target: Path) -> None:
     runs = [json.loads(source.read_text()) for source in sources]
-    pairs = {(sample["call"], run["cpu_percent"]) for run in runs for sample in run["samples"]}
+    pairs = {(it["call"], run["cpu_percent"]) for run in runs for it in run["samples"] if it["stage"] in LINES}
     quotas = dict(pairs)
     if len(quotas) < len(pairs):
         sys.exit("the runs have different CPU quotas for the same call")
@@ -48,7 +48,7 @@ def plot(sources: list[Path], target: Path) -> None:
     figure = Figure(figsize=(8, 3.2), layout="constrained")
     legend = {}
     for number, call in enumerate(calls, 1):
-        title = f"{CALLS[call]}, {quotas[call]}% of a core"
+        title = f"{CALLS[call]}\n{quotas[call]}% of a core"
         axes = figure.add_subplot(1, len(calls), number, title=title, xlabel="nodes", xticks=ticks)
         for stage, (label, style) in LINES.items():
             if points := sorted(rates[call, stage].items()):

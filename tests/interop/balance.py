@@ -1,4 +1,4 @@
-"""Checks that replicas follow size and leaders follow load, and prints the figures of docs/performance.md.
+"""Checks that replicas follow size and leaders follow load, and prints the figures.
 
 `kvctl bench` generates the skew. Sizes come from the shards and loads from the nodes' request counters, so no figure
 depends on what the manager has stored. tight_disks.py checks repairs and rebalancing in clusters of mixed releases.

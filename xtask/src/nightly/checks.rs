@@ -90,7 +90,7 @@ const KUBERNETES: &str = "containerd coredns ctr etcd git helm ip iptables kube-
 const TABLE: &[Check<&str>] = &[
     check("advisories", "cargo deny --locked check advisories").with("cargo-deny git"),
     // The benchmark has the `dist` profile, because it must send several times more than the nodes apply. Its goodput
-    // is compared with a separate run; see docs/performance.md#overload.
+    // is compared with a separate run; see docs/testing.md#served-against-offered-load.
     check("bench-overload", "BUILT/dist/annulus-bench overload --seconds 40 --program NEW --allow-slow")
         .after(Build::Cargo("build --locked --profile dist -p annulus-benches --features compare")),
     check("campaign", "HARNESS campaign"),
