@@ -33,7 +33,7 @@ PYTHON = shlex.quote(sys.executable)
 ROUND = f"--program {NODE} --rounds 1 --seconds 30"
 COMPARE = f"{BENCH} compare {ROUND} --redis valkey-server"
 SCALE = f"{BENCH} scale {ROUND}"
-# The percentage of a core at which twelve nodes and their load still leave two cores partly idle.
+# Percentages of a core. With more, twelve nodes and their load would saturate two cores even at 256 in flight.
 QUOTAS = {"put": 8, "cp-get": 5, "txn": 12}
 SCALE_RUNS = {(call, in_flight): f"{OUT}/scale-{call}-{in_flight}.json" for call in QUOTAS for in_flight in [256, 1024]}
 
@@ -76,11 +76,9 @@ PARTS = {
     "scans": [f"{BENCH} scan --program {NODE} --keys 300000"],
     "gateway": [f"{PYTHON} benches/redis_gateway.py {NODE} --rounds 1 --seconds 30 --kills 0"],
     "backup-log": [f"{PYTHON} tests/interop/standby.py {NODE} cost --seconds 30"],
-    "pauses": [
-        f"{HARNESS} failover --times 5",
-        f"{HARNESS} lasting --faults broken-link,closed-port --seconds 25",
-        f"{HARNESS} growth --steps 3,10,3 --merge-after 2s",
-    ],
+    "failover": [f"{HARNESS} failover --times 5"],
+    "broken-links": [f"{HARNESS} lasting --faults broken-link,closed-port --seconds 25"],
+    "growth": [f"{HARNESS} growth --steps 3,10,3 --merge-after 2s"],
     "profiles": [
         f"{BENCH} compare --program {NODE} --old target/release/annulus --systems annulus --in-flight 64 "
         "--rounds 2 --seconds 30"

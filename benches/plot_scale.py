@@ -15,7 +15,7 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-CALLS = {"put": "puts", "cp-get": "CP gets", "ap-get": "AP gets", "txn": "transactions"}
+CALLS = {"put": "puts", "cp-get": "linearizable gets", "ap-get": "AP gets", "txn": "transactions"}
 LINES = {
     "healthy": ("Annulus", {"color": "tab:blue"}),
     "dead": ("Annulus, one node dead", {"color": "tab:blue", "linestyle": ":", "markerfacecolor": "white"}),
