@@ -1,4 +1,4 @@
-"""Measures the figures of docs/performance.md, and draws its charts. All parts take about 90 minutes, after the builds.
+"""Measures the figures of docs/performance.md, and draws its charts. All parts take about 95 minutes, after the builds.
 
     python benches/performance.py [PART ...]
 
@@ -70,7 +70,7 @@ PARTS = {
         "--step-seconds 45"
     ],
     "beyond-memory": [f"{COMPARE} --systems annulus,etcd --memory-limit 256MiB --value-bytes 4096 --in-flight 256"],
-    "many-keys": [f"{COMPARE} --systems annulus --keys 5000000 --in-flight 1000"],
+    "many-keys": [f"{COMPARE} --systems annulus --keys 10000000 --in-flight 1000"],
     "transactions": [f"{BENCH} transfer {ROUND}", f"{BENCH} transfer {ROUND} --accounts 10"],
     "watches": [f"{BENCH} watch {ROUND} --burst 100000"],
     "scans": [f"{BENCH} scan --program {NODE} --keys 300000"],
