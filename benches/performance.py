@@ -33,7 +33,7 @@ PYTHON = shlex.quote(sys.executable)
 ROUND = f"--program {NODE} --rounds 1 --seconds 30"
 COMPARE = f"{BENCH} compare {ROUND} --redis valkey-server"
 SCALE = f"{BENCH} scale {ROUND}"
-# Percentages of a core. With more, twelve nodes and their load would saturate two cores even at 256 in flight.
+# Percentages of a core. At 256 in flight, twelve such nodes and their load leave two cores 20 to 30% idle.
 QUOTAS = {"put": 8, "cp-get": 5, "txn": 12}
 SCALE_RUNS = {(call, in_flight): f"{OUT}/scale-{call}-{in_flight}.json" for call in QUOTAS for in_flight in [256, 1024]}
 
