@@ -14,7 +14,7 @@
 //! must merge, and three nodes must end with at most four groups.
 //!
 //! The longest write pauses around a split and a merge are printed next to their target. They depend on the build and
-//! the machine, so they do not fail the run.
+//! the machine, so a miss does not fail the run. The nightly record marks it.
 
 mod witnesses;
 
@@ -24,6 +24,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use tokio::time::Instant;
 
+use super::MissedBound;
 use super::resizing::{self, Workload};
 use super::setup::{Seed, on_cluster, positive};
 use crate::cluster::{Cluster, Layout};
@@ -165,10 +166,12 @@ async fn drive(cluster: &mut Cluster, spec: &Spec, options: &Options) -> Result<
 }
 
 fn print_pause(cause: &str, ms: u64) {
-    let outcome = if ms < TARGET_PAUSE_MS { "met" } else { "missed" };
-    println!(
-        "longest write pause around a {cause}: {ms} ms; the target of {TARGET_PAUSE_MS} ms is {outcome}"
-    );
+    let pause = format!("longest write pause around a {cause}: {ms} ms");
+    if ms < TARGET_PAUSE_MS {
+        println!("{pause}; the target of {TARGET_PAUSE_MS} ms is met");
+    } else {
+        println!("{}", MissedBound(format!("{pause}, target {TARGET_PAUSE_MS} ms")));
+    }
 }
 
 /// Resizes the cluster, and then lets its groups merge. Merging is off in between, which tells the two pauses apart.
