@@ -18,6 +18,11 @@ jobs:
   nightly:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    # All checks and their builds would exceed the time limit of one job.
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [0, 1, 2]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -35,18 +40,20 @@ jobs:
           cd "$RUNNER_TEMP/previous"
           cargo build --locked --release --package annulus
       # The check of the Helm chart needs root. The step's timeout leaves time to upload the logs.
-      - name: Run all checks
+      - name: Run every third check
         timeout-minutes: 330
+        shell: bash
         run: |
+          checks=$(cargo xtask nightly --list | awk 'NR > 1 && NR % 3 == ${{ matrix.part }} { print $1 }')
           sudo git config --system --add safe.directory '*'
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" \
-            cargo xtask nightly --artifacts --from "$RUNNER_TEMP/previous/target/release/annulus"
+            cargo xtask nightly --artifacts --from "$RUNNER_TEMP/previous/target/release/annulus" $checks
       - if: always()
         run: sudo chown --recursive "$USER" .
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: logs
+          name: logs-${{ matrix.part }}
           path: |
             target/nightly
             target/jepsen
