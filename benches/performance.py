@@ -38,6 +38,8 @@ QUOTAS = {"put": 8, "cp-get": 5, "txn": 12}
 SCALE_RUNS = {(call, in_flight): f"{OUT}/scale-{call}-{in_flight}.json" for call in QUOTAS for in_flight in [256, 1024]}
 
 TOOLS = ["cc", "etcd", "redis-benchmark", "valkey-cli", "valkey-server"]
+# With cgroup v2, the benchmark can limit its servers only if it is alone in its cgroup.
+NEEDS_SCOPE = Path("/sys/fs/cgroup/cgroup.controllers").exists() and Path("/run/systemd/system").exists()
 BUILD = "cargo build --locked --target-dir target"
 BUILDS = [
     f"{BUILD} --profile dist -p annulus -p annulus-benches -p annulus-harness "
@@ -93,6 +95,8 @@ def run(command: str, log: TextIO) -> bool:
             port = reserve_ports(cleanup, 3)
             serve("dev", dev_command(str(ROOT / NODE), port, ""), has_dev_started, cleanup, 120, os.environ)
             command = command.replace("ENDPOINT", f"{HOST}:{port}")
+        if BENCH in command and NEEDS_SCOPE:
+            command = f"systemd-run --quiet --scope -p Delegate=yes {command}"
         print(f"$ {command}", file=log, flush=True)
         return subprocess.call(shlex.split(command), cwd=ROOT, stdout=log, stderr=log) == 0
 
