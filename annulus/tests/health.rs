@@ -167,6 +167,8 @@ async fn check_states(scene: &mut Scene, states: &[State]) {
             })
             .await
             .unwrap();
+            let waited = kvctl_at(&scene.cluster, 1, "moves --wait").await;
+            assert!(waited.stdout.contains("shards have too few working copies"), "{waited:?}");
         } else if findings == [("node-down", 3)] {
             wait_until("status does not wait for the node that hangs", READY, || async {
                 kvctl_at(&scene.cluster, 1, "status --timeout 1s").await.code == 0

@@ -4,7 +4,7 @@
 //! with 1 if work remains that only an operator can start, or that a lasting fault prevents. Failed requests are
 //! retried for [`PATIENCE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
 //! A repair or drain that waits for disk space is such a fault. Rebalancing that waits for space is only noted.
-//! So is an uneven size or load, even if the manager will correct it later.
+//! So are missing copies, and an uneven size or load, even if the manager will correct them later.
 
 mod progress;
 
@@ -174,7 +174,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
     let (mut checked, mut last_obstacle) = (Instant::now(), None);
     let mut quiet_since = None;
     let mut moved_at = None;
-    let (balanced, notes) = loop {
+    let (balanced, mut notes) = loop {
         match Sample::take(&admin).await.map_err(nothing_applied) {
             Ok(sample) => {
                 answered = Instant::now();
@@ -228,10 +228,25 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+    if balanced {
+        notes.extend(missing_copies(client.status(false).await));
+    }
     let (splits, moves, merges) = (tally.splits.done, tally.moves.done, tally.merges.done);
     let view = WaitView { balanced, splits, moves, merges, notes };
     let code = if balanced { exit::DONE } else { exit::NO };
     Ok(Answer { code, ..Answer::one(context.format, &view, |view| names.shorten(&text(view))) })
+}
+
+/// Describes the copies that no move restores, because there are too few nodes or one has only just failed.
+fn missing_copies(status: Result<v1::StatusReply, Error>) -> Option<String> {
+    match status.and_then(|reply| Ok(Cluster::new(&reply)?.status().shards)) {
+        Ok(shards) if shards.under_replicated == 0 => None,
+        Ok(shards) => Some(format!(
+            "{} of {} shards have too few working copies; run `kvctl doctor`",
+            shards.under_replicated, shards.total
+        )),
+        Err(error) => Some(format!("could not check for missing copies: {error}")),
+    }
 }
 
 /// Finds a fault that waiting does not cure. `is_quiet` says whether the manager has had no step for a while.
