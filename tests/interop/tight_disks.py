@@ -437,7 +437,12 @@ def wait_for_advice(cluster: Cluster, check: str, words: str) -> str:
 
 def assert_recovers(cluster: Cluster) -> None:
     symptoms = {"disk-full", "replica-lag", "replica-missing", "repair-needs-space", "node-down"}
-    cluster.wait("the end of the findings", lambda: not symptoms & set(cluster.doctor()))
+    try:
+        cluster.wait("the end of the findings", lambda: not symptoms & set(cluster.doctor()))
+    except TimeoutError as error:
+        available = {number: node.available() // MIB for number, node in cluster.nodes.items()}
+        error.add_note(f"MiB above the reserve: {available}; findings: {cluster.doctor()}")
+        raise
     cluster.verify()
 
 
