@@ -56,7 +56,7 @@ settings! {
     /// All settings of a node. Call [`Config::validate`] on values that did not come from [`Config::load`].
     Config {
         /// Id of this node, from 1 to 4294967295. It must be unique in the cluster. A replacement may take the id of a
-        /// dead node, but not that of a removed one.
+        /// dead or lost node, but not after `kvctl node remove`.
         node_id: u32 = 0,
         /// Directory for all of the node's data. Only one node may use it at a time.
         #[serde(serialize_with = "units::lossy_path")]

@@ -228,7 +228,9 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    if balanced {
+    if balanced && missing_copies(client.status(false).await).is_some() {
+        // The status omits a node that answers late, so a second one must agree.
+        tokio::time::sleep(START_GRACE).await;
         notes.extend(missing_copies(client.status(false).await));
     }
     let (splits, moves, merges) = (tally.splits.done, tally.moves.done, tally.merges.done);
